@@ -1,4 +1,4 @@
-//! A bootstrap node: the node that others join a network through. It can be deployed as it is.
+//! A ready-to-deploy bootstrap node, which other nodes contact to join a network.
 //!
 //! ```console
 //! $ export SMALTI_BOOTSTRAP_NETWORK_SECRET=$(smalti secret)
@@ -17,14 +17,14 @@ use smalti::network::RelayMode;
 use smalti::{Network, standalone};
 use tracing_subscriber::filter::LevelFilter;
 
-/// Runs a node that others join a network through, until Ctrl-C or SIGTERM.
+/// Run a bootstrap node until Ctrl-C or SIGTERM.
 ///
-/// Prints its id and addresses, which other nodes pass to --peers. With --node-key or --data-dir,
-/// the node has the same id at each start.
+/// Prints the node's id and addresses, which other nodes pass to --peers. With --node-key or
+/// --data-dir, the id is stable across restarts.
 #[derive(Parser)]
 #[command(name = "bootstrap", version)]
 struct Options {
-    /// The network: 64 hexadecimal digits, or any text.
+    /// The network id: 64 hexadecimal digits, or any other string.
     #[arg(long, short, env = "SMALTI_BOOTSTRAP_NETWORK_ID", value_name = "ID")]
     network_id: String,
     /// The secret that all nodes of the network share. Generate it with `smalti secret`.
@@ -75,19 +75,20 @@ struct Options {
         value_delimiter = ','
     )]
     tags: Vec<String>,
-    /// Where to listen [default: all interfaces, a free port].
+    /// The address to listen on [default: all interfaces, a free port].
     #[arg(long, short, env = "SMALTI_BOOTSTRAP_LISTEN", value_name = "IP:PORT")]
     listen: Option<SocketAddr>,
-    /// A directory in which the node keeps its secret key, and the addresses of its peers.
+    /// The directory that stores the node's secret key and the addresses of its peers.
     #[arg(long, env = "SMALTI_BOOTSTRAP_DATA_DIR", value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Relays for no other nodes, and uses no relay. Without this, nodes that cannot dial each other are connected through this one.
+    /// Disable relaying. By default, this node relays traffic between nodes that cannot connect
+    /// directly. With this flag, it neither acts as a relay nor uses one.
     #[arg(long, env = "SMALTI_BOOTSTRAP_NO_RELAY")]
     no_relay: bool,
-    /// Logs more; twice for everything.
+    /// Increase log verbosity (-v for debug, -vv for trace).
     #[arg(long, short, env = "SMALTI_BOOTSTRAP_VERBOSE", action = ArgAction::Count)]
     verbose: u8,
-    /// Prints and logs nothing.
+    /// Suppress all output and logs.
     #[arg(
         long,
         short,

@@ -1,11 +1,12 @@
-//! Spans for `OpenTelemetry`: how long commands, strong reads and new connections take, within the spans of the application.
+//! Exports `OpenTelemetry` spans for commands, strong reads and new connections, as children of the
+//! application's spans.
 //!
 //! ```console
 //! $ cargo run --example telemetry
 //! ```
 //!
-//! The spans are printed. To send them to a collector, put the exporter of the crate `opentelemetry-otlp` in the place of this one, and
-//! `with_batch_exporter` in that of `with_simple_exporter`.
+//! This example prints the spans. To send them to a collector, use the exporter from the
+//! `opentelemetry-otlp` crate, and replace `with_simple_exporter` with `with_batch_exporter`.
 
 use std::error::Error;
 
@@ -27,7 +28,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .with_simple_exporter(exporter)
         .build();
     let spans = tracing_opentelemetry::layer().with_tracer(provider.tracer("shop"));
-    // The spans of Smalti have the level `debug`.
+    // Smalti emits its spans at the `debug` level.
     let filter = EnvFilter::try_from_env("SMALTI_LOG")
         .unwrap_or_else(|_| EnvFilter::new("info,smalti=debug"));
     tracing_subscriber::registry()

@@ -1,31 +1,36 @@
-//! Rare things that an application does itself, so that simulations see them often.
+//! Application-defined fault injection, which makes rare cases frequent in simulations.
 
 use std::cell::Cell;
 
-/// Decides what happens at a point, by its name.
+/// A function that decides whether the injection point with the given name fires.
 pub type Decide = fn(&'static str) -> bool;
 
 thread_local! {
     static DECIDE: Cell<Option<Decide>> = const { Cell::new(None) };
 }
 
-/// Whether something rare is to happen at this point of an application: now and then in simulations, and never elsewhere (Zhou et al., FoundationDB,
-/// SIGMOD 2021, section 4).
+/// Returns whether the application should take a rare code path at the injection point `point`.
 ///
-/// Use it where a case is legal and seldom comes by itself: a batch of one, a timeout that is too short, a task that is late.
+/// The result is occasionally `true` in a simulation, and always `false` in production. The
+/// technique comes from FoundationDB (Zhou et al., SIGMOD 2021, section 4). Use it for cases that
+/// are legal but rarely occur naturally, such as a batch of one item, a short timeout or a delayed
+/// task.
 ///
+/// Each name is a separate point. A point is enabled in a quarter of all runs, and an enabled point
+/// fires on a quarter of its calls. Both decisions are derived from the seed.
+///
+/// # Examples
 /// ```
-/// let batch = if smalti_core::buggify("batches of one") { 1 } else { 1_000 };
-/// assert_eq!(batch, 1_000, "this is no simulation");
+/// let batch_size = if smalti::buggify("batches of one") { 1 } else { 1_000 };
+/// assert_eq!(batch_size, 1_000, "points never fire outside a simulation");
 /// ```
-///
-/// In a quarter of all runs a point is live, and there it happens one time in four, by the seed. Each name is a point of its own.
 #[must_use]
 pub fn buggify(point: &'static str) -> bool {
     DECIDE.get().is_some_and(|decide| decide(point))
 }
 
-/// Has `decide` say what happens on this thread; `None` for never. Gives what decided before. For simulators.
+/// Sets the decision function of this thread, and returns the previous one. `None` disables all
+/// points. This function is intended for simulators.
 pub fn decide_by(decide: Option<Decide>) -> Option<Decide> {
     DECIDE.replace(decide)
 }

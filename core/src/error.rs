@@ -30,7 +30,6 @@ use crate::{discovery, network};
 ///
 /// # Examples
 /// ```
-/// # use smalti_core as smalti;
 /// use smalti::collections::MapWriter;
 ///
 /// async fn store(prices: &MapWriter<u32, u64>) -> Result<(), smalti::Error> {
@@ -124,6 +123,14 @@ impl Error {
     }
 
     /// Returns the original error if it has the type `E`.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::groups::QueryError;
+    ///
+    /// let error = smalti::Error::from(QueryError::Busy);
+    /// assert_eq!(error.downcast_ref(), Some(&QueryError::Busy));
+    /// ```
     #[must_use]
     pub fn downcast_ref<E: StdError + 'static>(&self) -> Option<&E> {
         self.inner.downcast_ref()

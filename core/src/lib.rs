@@ -68,7 +68,21 @@ pub use self::streams::{Consumer, Producer};
 pub use self::task::select as __select;
 pub use self::task::watch;
 
-/// Collections and streams that are declared once and used by name.
+/// Macros that declare streams, collections and functions as named types.
+///
+/// A declaration binds an id to its value types in one place. All nodes that share the declaration
+/// therefore use the same id and types, and the compiler checks each use.
+///
+/// # Examples
+/// ```no_run
+/// use smalti::StreamProducer;
+///
+/// smalti::stream!(pub Prices = u64, "prices");
+///
+/// # fn example(network: smalti::Network) {
+/// let producer = Prices::producer(&network);
+/// # }
+/// ```
 pub mod declare {
     pub use crate::collections::declare::*;
     pub use crate::functions::declare::*;
@@ -76,6 +90,18 @@ pub mod declare {
 }
 
 /// Identifiers, time and other types that all modules share.
+///
+/// An [`Id`](primitives::Id) that is created from a name has the same value on every node. An
+/// [`Instant`](primitives::Instant) is monotonic, but is meaningful only on the node that created
+/// it. A [`WallTime`](primitives::WallTime) can be sent to other nodes, but may jump.
+///
+/// # Examples
+/// ```
+/// use smalti::primitives::{Duration, Instant, StreamId};
+///
+/// assert_eq!(StreamId::from("orders").name(), Some("orders"));
+/// assert!(Instant::ZERO + Duration::from_secs(1) > Instant::ZERO);
+/// ```
 pub mod primitives {
     #[doc(no_inline)]
     pub use std::time::Duration;

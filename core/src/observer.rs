@@ -1,7 +1,7 @@
-//! Reports what a node does to the simulator.
+//! Reports the activity of a node to the simulator.
 //!
 //! The simulator installs an [`Observer`] on the thread of a run. It uses the events to compare
-//! replicas, to aim crashes, to measure coverage and to draw timelines. In production there is no
+//! replicas, to time crashes, to measure coverage and to draw timelines. In production there is no
 //! observer, and an event costs one read of a thread-local variable. Events borrow their data, so
 //! reporting one never allocates.
 
@@ -12,7 +12,7 @@ use std::num::NonZeroU64;
 use smalti_base::id::{Digest, FunctionId, GroupId, PeerId, StoreId, StreamId};
 use smalti_consensus::{Index, Term, Version};
 
-/// Something that has happened on the node that is running on this thread.
+/// An event on the node that is running on this thread.
 #[derive(Clone, Copy)]
 pub enum Event<'a> {
     /// An activity has started.
@@ -35,7 +35,7 @@ pub enum Event<'a> {
     MessagesMissed(StreamId),
 }
 
-/// Something that a node does for a period of time.
+/// An operation or role of a node that has a start and an end.
 #[derive(Clone, Copy, Debug)]
 pub enum Activity<'a> {
     /// The node leads a group.

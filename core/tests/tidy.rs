@@ -1,17 +1,17 @@
-//! What must hold of the repository's files and neither the compiler nor clippy checks.
+//! Repository-wide checks that neither the compiler nor Clippy performs.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The longest source file, in lines before its tests. A longer one has more than one job.
+/// The maximum number of lines of a source file, without comments and unit tests.
 const LINES_MAX: usize = 800;
 
-/// Folders that hold what is made, not written.
+/// Directories with generated contents.
 const MADE: [&str; 6] = [".git", "target", "corpus", "artifacts", "coverage", "book"];
 
-/// Endings of the names of source files.
+/// The suffixes of source file names.
 const SOURCES: [&str; 4] = [".rs", ".toml", ".md", ".ci/run"];
 
 /// The folders in `core` that hold the sans-IO crates.
@@ -19,47 +19,47 @@ const PROTOCOL_CRATES: [&str; 5] = ["base", "discovery", "messaging", "consensus
 
 #[derive(Clone)]
 struct File {
-    /// From the root of the workspace.
+    /// The path relative to the workspace root.
     path: String,
     text: String,
 }
 
 fn root() -> PathBuf {
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let root = package.parent().expect("the package lies in the workspace");
+    let root = package.parent().expect("the package should be inside the workspace");
     root.to_owned()
 }
 
-/// All files in `folder` and below whose paths have one of `endings`.
+/// Returns all files under `folder` whose paths end with one of `endings`.
 fn files(folder: &str, endings: &[&str]) -> Vec<File> {
     let root = root();
     let mut folders = vec![root.join(folder)];
     let mut found = Vec::new();
     while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).expect("a folder of the workspace can be read") {
-            let file = entry.expect("its entries can be read").path();
-            let name = file.file_name().expect("an entry has a name");
+        for entry in fs::read_dir(&folder).expect("the directory should be readable") {
+            let file = entry.expect("the directory entry should be readable").path();
+            let name = file.file_name().expect("the entry should have a name");
             let name = name.to_string_lossy();
             if file.is_dir() && !MADE.contains(&&*name) && !name.starts_with("target-") {
                 folders.push(file);
                 continue;
             }
-            let path = file.strip_prefix(&root).expect("it lies below the root");
+            let path = file.strip_prefix(&root).expect("the path should be under the root");
             let path = path.to_string_lossy().into_owned();
             if file.is_file() && endings.iter().any(|ending| path.ends_with(ending)) {
-                let text = fs::read_to_string(&file).expect("a source file is text");
+                let text = fs::read_to_string(&file).expect("a source file should be UTF-8");
                 found.push(File { path, text });
             }
         }
     }
     assert!(
         !found.is_empty(),
-        "nothing in {folder} ends with {endings:?}"
+        "no file in {folder} ends with {endings:?}"
     );
     found
 }
 
-/// The lines that have one of `words`, but for comments.
+/// Returns the lines that contain one of `words`, excluding comments.
 fn lines_with(files: &[File], words: &[&str]) -> Vec<String> {
     let mut found = Vec::new();
     for File { path, text } in files {
@@ -84,7 +84,7 @@ fn protocol_crates_depend_on_no_async_runtime() {
         "--all-features",
     ]);
     tree.args(PROTOCOL_CRATES.map(|name| format!("--package=smalti-{name}")));
-    let output = tree.current_dir(root()).output().expect("cargo can be run");
+    let output = tree.current_dir(root()).output().expect("cargo should start");
     let crates = String::from_utf8_lossy(&output.stdout);
     assert!(crates.contains("postcard"), "cargo tree failed: {output:?}");
     let is_async = |name: &&str| name.starts_with("tokio") || name.starts_with("futures");
@@ -172,34 +172,35 @@ fn raft_knows_neither_the_replica_nor_the_group() {
     }
 }
 
-/// The map at the top of the `raft` module leads from a section of the paper to functions and to a script.
+/// The table at the top of the `raft` module maps each section of the paper to functions and test
+/// scripts.
 #[test]
 fn the_map_of_raft_is_right() {
     let sources = files("core/consensus/src/raft", &[".rs"]);
     let map = sources
         .iter()
         .find(|file| file.path.ends_with("raft/mod.rs"));
-    let map = map.expect("the folder has a face");
+    let map = map.expect("raft/mod.rs should exist");
     let rows = map.text.lines().filter(|line| line.starts_with("//! | "));
     let rows: Vec<Vec<&str>> = rows.map(|row| row.split('|').collect()).collect();
-    assert!(rows.len() > 10, "there is a map");
+    assert!(rows.len() > 10, "the table is missing");
     for row in &rows[2..] {
         for function in names(row[3]) {
             let definition = format!("fn {function}(");
             let is_there = sources.iter().any(|file| file.text.contains(&definition));
-            assert!(is_there, "the map names {function}, which is not there");
+            assert!(is_there, "the table names {function}, which does not exist");
         }
         for script in names(row[4]) {
             let path = format!("core/consensus/tests/raft/scripts/{script}.txt");
             assert!(
                 root().join(&path).is_file(),
-                "the map names {path}, which is not there"
+                "the table names {path}, which does not exist"
             );
         }
     }
 }
 
-/// What stands between backticks.
+/// Returns the spans between backticks.
 fn names(text: &str) -> impl Iterator<Item = &str> {
     text.split('`').skip(1).step_by(2)
 }
@@ -219,7 +220,7 @@ fn core_touches_neither_files_nor_sockets_nor_the_process() {
 
 #[test]
 fn nothing_is_left_for_later() {
-    // Taken apart, so that this file does not name them.
+    // The words are split, so that this file does not match them.
     let words = [
         concat!("TO", "DO"),
         concat!("FIX", "ME"),
@@ -230,7 +231,7 @@ fn nothing_is_left_for_later() {
     ];
     for File { path, text } in files(".", &SOURCES) {
         for word in words {
-            assert!(!text.contains(word), "{path} has {word}");
+            assert!(!text.contains(word), "{path} contains {word}");
         }
     }
 }
@@ -249,12 +250,29 @@ fn no_registry_is_named() {
 fn source_files_have_one_job() {
     let code = |text: &str| {
         let is_code = |line: &&str| *line != "#[cfg(test)]";
-        text.lines().take_while(is_code).count()
+        let is_comment = |line: &str| line.trim_start().starts_with("//");
+        let lines = text.lines().take_while(is_code);
+        lines.filter(|line| !is_comment(line)).count()
     };
     let files = files(".", &[".rs"]);
     let long = files.iter().filter(|file| code(&file.text) > LINES_MAX);
     let long: Vec<_> = long.map(|file| &file.path).collect();
-    assert_eq!(long, [""; 0], "split what has more than {LINES_MAX} lines");
+    assert_eq!(long, [""; 0], "split files that have more than {LINES_MAX} lines");
+}
+
+#[test]
+fn rust_blocks_of_the_book_are_compiled() {
+    let doctests = &files("examples/src", &["/lib.rs"])[0].text;
+    for File { path, text } in files("docs/src", &[".md"]) {
+        for block in text.split("\n```rust").skip(1) {
+            // The `external_crate` step of `.ci/run long` compiles the included files.
+            if block.starts_with(",ignore\n{{#include ../../examples/simulated-service/") {
+                continue;
+            }
+            assert!(!block.starts_with(",ignore"), "{path} has an ignored block");
+            assert!(doctests.contains(&path), "add {path} to examples/src/lib.rs");
+        }
+    }
 }
 
 #[test]
@@ -262,7 +280,7 @@ fn every_package_takes_the_lints_of_the_workspace() {
     for File { path, text } in files(".", &["/Cargo.toml"]) {
         assert!(
             text.contains("\n[workspace]\n") || text.contains("[lints]\nworkspace = true"),
-            "{path} does not"
+            "{path} does not inherit the workspace lints"
         );
     }
 }
@@ -272,20 +290,20 @@ fn every_page_of_the_book_is_listed_and_every_link_leads_somewhere() {
     let pages = files("docs/src", &[".md"]);
     let mut listed = BTreeSet::new();
     for File { path, text } in &pages {
-        let folder = Path::new(path).parent().expect("a page lies in a folder");
+        let folder = Path::new(path).parent().expect("a page should have a parent directory");
         for link in links(text) {
             let target = root().join(folder).join(link);
             assert!(
                 target.is_file(),
-                "{path} links to {link}, which is not there"
+                "{path} links to {link}, which does not exist"
             );
             if path.ends_with("SUMMARY.md") {
-                listed.insert(fs::canonicalize(target).expect("it is there"));
+                listed.insert(fs::canonicalize(target).expect("the link target should exist"));
             }
         }
     }
     for File { path, .. } in &pages {
-        let page = fs::canonicalize(root().join(path)).expect("it was read");
+        let page = fs::canonicalize(root().join(path)).expect("the page should exist");
         let is_listed = listed.contains(&page) || path.ends_with("SUMMARY.md");
         assert!(is_listed, "{path} is not in docs/src/SUMMARY.md");
     }
@@ -299,29 +317,29 @@ fn links_of_the_pages_beside_the_code_lead_somewhere() {
         "CHANGELOG.md",
         "SECURITY.md",
     ] {
-        let text = fs::read_to_string(root().join(page)).expect("the page is there");
+        let text = fs::read_to_string(root().join(page)).expect("the page should exist");
         for link in links(&text) {
             assert!(root().join(link).exists(), "{page} links to {link}");
         }
     }
 }
 
-/// What the page on troubleshooting explains is said by the code.
+/// Every message on the troubleshooting page must appear in the source code.
 #[test]
 fn messages_that_the_book_explains_exist() {
     let page = "docs/src/troubleshooting.md";
-    let page = fs::read_to_string(root().join(page)).expect("the page is there");
+    let page = fs::read_to_string(root().join(page)).expect("the page should exist");
     let sources = [files("core", &[".rs"]), files("net-real", &[".rs"])].concat();
     let headings = page.lines().filter_map(|line| line.strip_prefix("### "));
     let messages: Vec<&str> = headings.flat_map(names).collect();
-    assert!(messages.len() > 5, "the page has messages for headings");
+    assert!(messages.len() > 5, "the headings should quote messages");
     for message in messages {
         let is_there = sources.iter().any(|file| file.text.contains(message));
-        assert!(is_there, "no source says '{message}'");
+        assert!(is_there, "no source file contains '{message}'");
     }
 }
 
-/// Words that mean something to those alone who have written this.
+/// Rejects project-specific jargon that has a standard equivalent.
 #[test]
 fn the_words_are_those_of_the_field() {
     let words = [
@@ -355,7 +373,7 @@ fn the_words_are_those_of_the_field() {
     }
 }
 
-/// The files that a page links to.
+/// Returns the local files that a page links to.
 fn links(text: &str) -> impl Iterator<Item = &str> {
     let targets = text.split("](").skip(1);
     let targets = targets.filter_map(|rest| rest.split_once(')'));

@@ -1,4 +1,4 @@
-# Alert rules for Prometheus: give this file in `rule_files`.
+# Prometheus alerting rules. List this file in `rule_files`.
 groups:
   - name: smalti
     rules:
@@ -12,7 +12,7 @@ groups:
           description: >-
             Reason:{{ range printf "count by (reason) (smalti_group_unavailable{job=%q,group=%q})" $labels.job $labels.group | query }}
             {{ .Labels.reason }}{{ end }}.
-            `smalti inspect` and /readyz report the nodes concerned and the remedy.
+            `smalti inspect` and /readyz report the affected nodes and the remedy.
       - alert: SmaltiMemberNeedsOperator
         expr: smalti_group_unavailable{reason=~"stopped|disk_stalled|conflict"}
         for: 1m
@@ -47,7 +47,7 @@ groups:
         labels:
           severity: warn
         annotations:
-          summary: "Group {{ $labels.group }} has lost its leader {{ $value }} times in 10 minutes: is a machine or the network overloaded?"
+          summary: "Group {{ $labels.group }} has lost its leader {{ $value }} times in 10 minutes; check for an overloaded machine or network"
       - alert: SmaltiConsumerMissesMessages
         expr: increase(smalti_stream_missed_messages_total[5m]) > 0
         labels:
@@ -60,11 +60,11 @@ groups:
         labels:
           severity: warn
         annotations:
-          summary: "The clock of {{ $labels.instance }} is {{ $value }} seconds behind those of most other nodes"
+          summary: "The clock of {{ $labels.instance }} is {{ $value }} seconds behind the majority of the other nodes"
       - alert: SmaltiDiskIsSlow
         expr: histogram_quantile(0.99, rate(smalti_disk_write_seconds_bucket[5m])) > 0.1
         for: 5m
         labels:
           severity: warn
         annotations:
-          summary: "One write of a hundred takes {{ $value | humanizeDuration }} on the disk of {{ $labels.instance }}"
+          summary: "The p99 disk write latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"

@@ -1,4 +1,4 @@
-//! The participants and the messages.
+//! The replicated state of a chat room: its participants and messages.
 
 use std::error::Error;
 use std::time::Duration;
@@ -9,32 +9,32 @@ use smalti::collections::{CollectionConfig, Vec as List, VecWriter, WriteError};
 use smalti::leases::{Lease, LeaseConfig, Leases};
 use smalti::{Network, PeerId, StoreId};
 
-/// A participant, as the others see it.
+/// A participant's public profile.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct User {
     pub(crate) nickname: String,
-    /// The number of an ANSI colour.
+    /// An ANSI colour code.
     pub(crate) color: u8,
 }
 
-/// What a participant has said.
+/// A chat message.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Message {
     pub(crate) by: User,
     pub(crate) text: String,
 }
 
-/// A room, as one participant has it.
+/// One participant's handle to a chat room.
 pub(crate) struct Chat {
     user: User,
-    /// Each user that is there holds an entry. It vanishes with its node.
+    /// The online users. Each user holds a lease, which expires if the user's node fails.
     users: Leases<PeerId, User>,
     own: Lease<PeerId>,
     messages: VecWriter<Message>,
 }
 
 impl Chat {
-    /// Joins the room, with all that was said in it so far.
+    /// Joins the room and waits until its message history has been replicated.
     pub(crate) async fn join(
         network: &Network,
         room: &str,
@@ -58,26 +58,26 @@ impl Chat {
         })
     }
 
-    /// Says something to all who are there, and to all who come later.
+    /// Appends a message to the history, which current and future participants can read.
     pub(crate) async fn say(&self, text: String) -> Result<(), WriteError<List<Message>>> {
         let by = self.user.clone();
         self.messages.push_back(Message { by, text }).await?;
         Ok(())
     }
 
-    /// The last messages, at most so many.
+    /// Returns up to `count` of the most recent messages.
     pub(crate) fn last_messages(&self, count: usize) -> Vec<Message> {
         let messages = self.messages.view();
         let first = messages.len().saturating_sub(count);
         messages.iter().skip(first).cloned().collect()
     }
 
-    /// The users that are there.
+    /// Returns the users who are online.
     pub(crate) fn users(&self) -> Vec<User> {
         self.users.iter().map(|(_, user)| user).collect()
     }
 
-    /// Completes when somebody has said something, has come or has gone since this was called.
+    /// Waits until a message arrives or a user joins or leaves, counting from this call.
     pub(crate) fn changed(&self) -> impl Future<Output = Result<(), Stopped>> + use<> {
         let (messages, users) = (self.messages.when().updated(), self.users.updated());
         async {
@@ -88,7 +88,7 @@ impl Chat {
         }
     }
 
-    /// Tells the others at once, who would find out after some seconds.
+    /// Releases the lease, so that other participants need not wait several seconds for its expiry.
     pub(crate) async fn leave(self) {
         self.own.release().await;
     }

@@ -1,4 +1,5 @@
-//! A chat without a server: each running program is a participant, and all that is said is in a list that they have in common.
+//! A peer-to-peer chat. Each process is one participant, and the messages are stored in a
+//! replicated list.
 //!
 //! ```console
 //! $ cargo run --example group-chat -- --nickname Alice
@@ -6,11 +7,10 @@
 //! $ cargo run --example group-chat -- --network-secret "$SECRET"      # on machines anywhere
 //! ```
 //!
-//! | file | what it does |
+//! | Module | Contents |
 //! | --- | --- |
-//! | `chat` | the participants and the messages: all that concerns the network |
-//! | `screen` | draws them, and reads the keyboard |
-//! | `neighbours` | finds the other participants on this machine |
+//! | `chat` | The replicated participants and messages |
+//! | `screen` | Rendering and keyboard input |
 
 mod chat;
 mod screen;
@@ -27,26 +27,28 @@ use smalti::{Network, backend::QuicRuntime};
 use crate::chat::{Chat, User};
 use crate::screen::Screen;
 
-/// Joins a chat room. Type and press Enter to say something; Esc or Ctrl-C leaves.
+/// Join a chat room. Press Enter to send a message, and Esc or Ctrl-C to leave.
 ///
 /// Participants in one local network find each other automatically. To join from elsewhere, use the
 /// same --network-secret, or pass the address of any participant to --peers.
 #[derive(Parser)]
 #[command(name = "group-chat", version)]
 struct Options {
-    /// The name that others see.
+    /// Your display name.
     #[arg(long, short, default_value = "anon")]
     nickname: String,
-    /// The colour of your messages, as in ANSI: 31 red, 32 green, 33 yellow, 34 blue, 35 magenta, 36 cyan.
+    /// The ANSI colour of your messages: 31 red, 32 green, 33 yellow, 34 blue, 35 magenta, 36 cyan.
     #[arg(long, short, default_value_t = 32, value_parser = clap::value_parser!(u8).range(31..=36))]
     color: u8,
-    /// All that name the same room are in the same chat.
+    /// The room to join. Participants with the same room name share a chat.
     #[arg(long, short, default_value = "lobby")]
     room: String,
     /// Participants in other networks, separated by commas.
     #[arg(long, short, value_name = "ID@IP:PORT", value_delimiter = ',')]
     peers: Vec<BootstrapPeer>,
-    /// Where to listen [default: all interfaces, a free port]. An address of loopback is for participants on this machine alone.
+    /// The address to listen on [default: all interfaces, a free port].
+    ///
+    /// A loopback address restricts the chat to participants on this machine.
     #[arg(long, short, value_name = "IP:PORT")]
     listen: Option<SocketAddr>,
     /// A secret that all participants share. Generate it with `smalti secret`.
@@ -55,7 +57,7 @@ struct Options {
     /// takes about 20 s. Without a secret, any host that can reach a participant can join.
     #[arg(long, env = "GROUP_CHAT_SECRET", hide_env_values = true)]
     network_secret: Option<String>,
-    /// Nodes of another directory than BitTorrent's, separated by commas, for tests.
+    /// DHT nodes to use instead of the Mainline DHT, separated by commas. Intended for tests.
     #[arg(
         long,
         value_name = "IP:PORT",

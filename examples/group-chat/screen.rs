@@ -1,4 +1,4 @@
-//! Draws the room, and reads the keyboard.
+//! The terminal UI: renders the room and handles keyboard input.
 
 use std::error::Error;
 use std::io;
@@ -13,25 +13,25 @@ use tokio::sync::mpsc;
 
 use crate::chat::{Chat, User};
 
-/// Columns for the names of those who are there.
+/// The width of the user list, in columns.
 const USERS_WIDTH: u16 = 20;
 
 pub(crate) struct Screen {
     room: String,
     terminal: DefaultTerminal,
     events: mpsc::Receiver<io::Result<Event>>,
-    /// What is being typed.
+    /// The message that the user is typing.
     input: String,
-    /// What has gone wrong.
+    /// The error from the last attempt to send a message.
     notice: Option<String>,
 }
 
 impl Screen {
-    /// Takes over the terminal, until this is dropped.
+    /// Takes control of the terminal. Dropping the `Screen` restores the terminal.
     pub(crate) fn open(room: &str) -> io::Result<Self> {
         let terminal = ratatui::try_init()?;
         let (sender, events) = mpsc::channel(16);
-        // It reads until the program ends: no read of a terminal can be given up.
+        // Terminal reads cannot be cancelled, so this thread runs until the process exits.
         std::thread::spawn(move || while sender.blocking_send(event::read()).is_ok() {});
         Ok(Self {
             room: room.to_owned(),
@@ -45,7 +45,7 @@ impl Screen {
     /// Shows the chat until the user leaves.
     pub(crate) async fn run(mut self, chat: &Chat) -> Result<(), Box<dyn Error + Send + Sync>> {
         loop {
-            // Before it is drawn, so that no change falls between the two.
+            // Subscribe before drawing, so that no change is missed.
             let changed = chat.changed();
             let (room, input, notice) = (&self.room, &self.input, &self.notice);
             self.terminal
@@ -55,7 +55,7 @@ impl Screen {
                     changed?;
                     continue;
                 },
-                event = self.events.recv() => event.ok_or("the keyboard cannot be read")??,
+                event = self.events.recv() => event.ok_or("failed to read keyboard input")??,
             };
             if let Event::Key(key) = event
                 && key.kind != KeyEventKind::Release
@@ -66,7 +66,7 @@ impl Screen {
         }
     }
 
-    /// Does what a key asks for; `false` where the user leaves.
+    /// Handles a key press. Returns `false` if the user quits.
     async fn press(&mut self, key: KeyEvent, chat: &Chat) -> bool {
         match key.code {
             KeyCode::Esc => return false,
@@ -93,7 +93,7 @@ impl Drop for Screen {
 }
 
 fn name(user: &User) -> Span<'_> {
-    // ANSI's 31 to 36 are the indexed colours 1 to 6.
+    // ANSI codes 31 to 36 correspond to the indexed colours 1 to 6.
     Span::styled(
         &user.nickname,
         Style::new().fg(Color::Indexed(user.color - 30)).bold(),
@@ -130,7 +130,7 @@ fn draw(frame: &mut Frame<'_>, chat: &Chat, room: &str, input: &str, notice: Opt
         right,
     );
 
-    let title = notice.unwrap_or("Enter says it, Esc leaves");
+    let title = notice.unwrap_or("Enter to send, Esc to quit");
     frame.render_widget(
         Paragraph::new(input).block(Block::bordered().title(title)),
         below,

@@ -1,6 +1,7 @@
-//! Examples of Smalti. They are programs in `src/bin` and beside this folder; what is here makes the code in the README and in the book compile and run.
+//! Compiles and runs the Rust blocks of the README and the book as doctests.
+//!
+//! The example applications are in `src/bin` and in the other directories of `examples`.
 
-/// The pages whose code is tested.
 #[cfg(doctest)]
 macro_rules! pages {
     ($($name:ident $path:literal)*) => {$(
@@ -12,20 +13,29 @@ macro_rules! pages {
 #[cfg(doctest)]
 pages! {
     Readme "README.md"
-    GettingStarted "docs/src/getting-started.md"
     Access "docs/src/access.md"
     Calls "docs/src/calls.md"
+    Collections "docs/src/collections.md"
     Configuration "docs/src/configuration.md"
-    Errors "docs/src/errors.md"
-    History "docs/src/history.md"
-    Jobs "docs/src/jobs.md"
-    JobsWorkers "docs/src/jobs-workers.md"
-    JobsTest "docs/src/jobs-test.md"
-    Guides "docs/src/guides.md"
     Deployment "docs/src/deployment.md"
+    Discovery "docs/src/discovery.md"
+    Errors "docs/src/errors.md"
+    GettingStarted "docs/src/getting-started.md"
+    Groups "docs/src/groups.md"
+    History "docs/src/history.md"
+    JobsTest "docs/src/jobs-test.md"
+    JobsWorkers "docs/src/jobs-workers.md"
+    Jobs "docs/src/jobs.md"
+    Leases "docs/src/leases.md"
+    Linearizability "docs/src/linearizability.md"
+    Monitoring "docs/src/monitoring.md"
     Mosaik "docs/src/mosaik.md"
     Reach "docs/src/reach.md"
     SimulatedDeployments "docs/src/simulated-deployments.md"
+    Simulation "docs/src/simulation.md"
+    Streams "docs/src/streams.md"
     Tutorial "docs/src/tutorial.md"
+    Types "docs/src/types.md"
+    Upgrades "docs/src/upgrades.md"
     Waiting "docs/src/waiting.md"
 }

@@ -1,4 +1,4 @@
-//! The examples as programs: a bootstrap node that others join, and a chat in pseudo-terminals.
+//! Runs the `bootstrap`, `telemetry` and `group-chat` examples as processes.
 #![cfg(unix)]
 
 mod terminal;
@@ -14,20 +14,20 @@ use smalti::discovery::{Config, PeerAddr};
 
 use crate::terminal::InTerminal;
 
-/// What every wait of these tests is bounded by. Nothing here should come near it.
+/// The timeout for every wait. A passing test takes far less time.
 const PATIENCE: Duration = Duration::from_secs(90);
 
-/// An example, which `cargo test` has built.
+/// Returns the path of an example binary that `cargo test` has built.
 fn example(name: &str) -> PathBuf {
-    let test = std::env::current_exe().expect("a running program has a file");
+    let test = std::env::current_exe().expect("the test binary should have a path");
     let target = test
         .ancestors()
         .nth(2)
-        .expect("it lies in target/debug/deps");
+        .expect("the test binary should be in target/debug/deps");
     target.join("examples").join(name)
 }
 
-/// Killed when dropped.
+/// A child process that is killed when dropped.
 struct Running(Child);
 
 impl Drop for Running {
@@ -47,12 +47,12 @@ async fn nodes_join_through_a_bootstrap_node() {
     let mut process = Running(
         command
             .spawn()
-            .expect("it is there after `cargo build --examples`"),
+            .expect("failed to start the example; run `cargo build --examples`"),
     );
-    let output = process.0.stdout.take().expect("it is piped");
+    let output = process.0.stdout.take().expect("stdout is piped");
     let mut line = String::new();
     BufReader::new(output).read_line(&mut line).unwrap();
-    let address: PeerAddr = line.trim().parse().expect("it prints its address");
+    let address: PeerAddr = line.trim().parse().expect("the node should print its address");
     assert_eq!(address.id, smalti::SecretKey::from("mysecret").peer_id());
     let network = Network::builder("mynet")
         .with_network_secret("shared by all nodes")
@@ -65,17 +65,17 @@ async fn nodes_join_through_a_bootstrap_node() {
     let mut catalog = network.discovery().catalog_watch();
     let met = catalog.wait_for(|catalog| catalog.peers_count() == 1);
     let met = tokio::time::timeout(PATIENCE, met).await;
-    let catalog = met.expect("it is found in time").unwrap();
+    let catalog = met.expect("the bootstrap node should be discovered").unwrap();
     assert!(catalog.peers().any(|peer| *peer.id() == address.id));
 }
 
 #[test]
 fn commands_are_spans_within_those_of_the_application() {
     let output = std::process::Command::new(example("telemetry")).output();
-    let output = output.expect("it is there after `cargo build --examples`");
+    let output = output.expect("failed to start the example; run `cargo build --examples`");
     let printed = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{printed}");
-    // The attributes of each span, by their labels.
+    // Returns the value of the span's attribute with the given label.
     let field = |span: &str, label: &str| {
         let mut fields = span.lines().filter_map(|line| line.split_once(" : "));
         let found = fields.find(|(name, _)| name.trim() == label);
@@ -94,7 +94,7 @@ fn commands_are_spans_within_those_of_the_application() {
     assert!(commands[0].contains("stock"), "{printed}");
 }
 
-/// A participant in a terminal of its own.
+/// Starts a chat participant in a new pseudo-terminal.
 fn participant(nickname: &str, room: &str) -> InTerminal {
     let command = Command::new(example("group-chat"));
     InTerminal::start(command.args([
@@ -120,7 +120,7 @@ fn participants_see_what_was_said_before_they_came_and_who_is_there() {
     bob.type_in("I am\r");
     alice.sees(&["Bob: I am", "2 here"], &[]);
 
-    // The first one leaves; what was said stays.
+    // The history must survive when the first participant leaves.
     alice.type_in("\x1b");
     assert!(alice.ends().success());
     bob.sees(&["1 here"], &[]);

@@ -1,5 +1,5 @@
-//! `cargo fuzz run -s none storage_recovery`; run without it, executes the body on the files given as
-//! arguments.
+//! Run with `cargo fuzz run -s none storage_recovery`. Without `cargo fuzz`, this binary executes
+//! the body on the files that are passed as arguments.
 #![cfg_attr(fuzzing, no_main)]
 
 #[cfg(fuzzing)]

@@ -1,7 +1,9 @@
-//! Two nodes that join groups, leave them, answer for what they were, lose their links, and get frames of which some are not the other's.
+//! Fuzzes the bonds of two nodes that join and leave groups, respond as departed members, lose
+//! their links, and receive forged frames.
 //!
-//! The input is a script. After each act both machines' invariants must hold; what one is told of the other must come in order: bonded, messages in the order
-//! in which they were said, not bonded.
+//! The input is a script. The invariants of both state machines must hold after each action. Each
+//! node must report events in order: bonded, then messages in the order in which they were sent,
+//! then unbonded.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,13 +21,13 @@ use smalti_consensus::testing::{BondsNode, instant_transport};
 use crate::Seed;
 use crate::script::Script;
 
-/// Groups that there are.
+/// The number of groups.
 const GROUPS: usize = 3;
-/// Acts of one script. What follows is not read.
+/// The maximum number of actions of one script. The rest of the input is ignored.
 const ACTS_MAX: usize = 300;
-/// The maximum number of outputs per step, and of timeouts per act.
+/// The maximum number of outputs per step, and of timeouts per action.
 const LIMIT: usize = 4_096;
-/// How far time may move in one act.
+/// The durations by which one action can advance the clock.
 const STEPS: [Duration; 4] = [
     Duration::from_millis(10),
     Duration::from_millis(500),
@@ -33,10 +35,10 @@ const STEPS: [Duration; 4] = [
     Duration::from_secs(60),
 ];
 
-/// The body of the target.
+/// Runs the target on one input.
 ///
 /// # Panics
-/// Where an invariant is broken, or a machine does not come to rest.
+/// Panics if an invariant is violated, or if a state machine does not become idle.
 pub fn run(input: &[u8]) {
     let mut script = Script::new(input);
     let mut pair = Pair::new();
@@ -48,10 +50,10 @@ pub fn run(input: &[u8]) {
     }
 }
 
-/// Scripts in which the two bond, speak, and part.
+/// Returns scripts in which the nodes bond, exchange messages, and unbond.
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
-    // Both are in group 0 with the same key, know it of each other, and have a link.
+    // Both nodes join group 0 with the same key, discover each other, and open a link.
     let bond = [0, 0, 0, 0, 1, 0, 5, 0, 1, 5, 1, 1, 7, 0];
     let deliver = [9, 0, 9, 1, 9, 0, 9, 1];
     let speak = [6, 0, 0, 6, 1, 0, 9, 0, 9, 1];
@@ -67,12 +69,12 @@ pub fn seeds() -> Vec<Seed> {
     .into()
 }
 
-/// A node, and what it was told.
+/// A node and the messages that it has received.
 struct Node {
     driver: Driver<BondsNode>,
-    /// The last message that came, by group.
+    /// The number of the last received message in each group.
     heard: BTreeMap<GroupId, u64>,
-    /// Frames for the other, over the present link.
+    /// The frames in flight to the other node on the current link.
     frames: VecDeque<Bytes>,
     link: Option<LinkId>,
 }
@@ -80,7 +82,7 @@ struct Node {
 struct Pair {
     nodes: [Node; 2],
     links: u64,
-    /// Numbers messages.
+    /// The number of the last sent message.
     said: u64,
 }
 
@@ -179,7 +181,7 @@ impl Pair {
         self.handle(node, input);
     }
 
-    /// The node has dialled the other, and both have the link at once.
+    /// Opens a link from `dialer`, which both nodes see simultaneously.
     fn open(&mut self, dialer: usize) {
         self.cut();
         self.links += 1;
@@ -206,7 +208,7 @@ impl Pair {
         }
     }
 
-    /// The link ends, and both learn of it. What was on its way is lost.
+    /// Closes the link and notifies both nodes. Frames in flight are lost.
     fn cut(&mut self) {
         for node in 0..2 {
             self.nodes[node].frames.clear();

@@ -1,10 +1,14 @@
-//! Entries of a few peers, delivered to a few nodes in any order, by any way and at any time.
+//! Fuzzes catalog merging by delivering the entries of a few peers to a few nodes in any order, by
+//! any route and at any time.
 //!
-//! The input is a script of deliveries, synchronisations, removals and passing time, acted out by
-//! discovery machines beside a model of a few lines. After each act every catalog must be what the model
-//! says, which is the laws of merging in one: whatever the order and however often, the entry of the
-//! greatest precedence stays; nothing makes a catalog go back; and what departed, was removed or has
-//! reached its purge age does not return, unless the peer says something newer.
+//! The input is a script of deliveries, synchronizations, removals and clock advances. It runs on
+//! the discovery state machines and on a small reference model. After each action, every catalog
+//! must match the model, which captures the merge laws:
+//!
+//! - The entry with the highest precedence wins, regardless of order and repetition.
+//! - A catalog never regresses.
+//! - A peer that departed, was removed or reached the purge age does not return, unless it
+//!   publishes a newer entry.
 
 mod nodes;
 mod pool;
@@ -21,15 +25,16 @@ use smalti_discovery::{Command, EntryRefusal, RequestError, Status, SyncMessage,
 use crate::Seed;
 use crate::script::Script;
 
-/// Nodes whose catalogs are compared.
+/// The number of nodes whose catalogs are checked.
 const NODES: usize = 3;
-/// Acts of one script. What follows is not read.
+/// The maximum number of actions of one script. The rest of the input is ignored.
 const ACTS_MAX: usize = 64;
-/// How long an entry may have been under way, which its age leaves out.
+/// The maximum transit time of an entry, which its age does not include.
 const UNDER_WAY_MAX: Duration = Duration::from_secs(10);
-/// Entries of one gossip message.
+/// The maximum number of entries in one gossip message.
 const BATCH_MAX: usize = 4;
-/// How far time may move in one act. All in whole seconds, so that ages are exact on the wire.
+/// The durations by which one action can advance the clock. They are whole seconds, so that ages
+/// are exact on the wire.
 const STEPS: [Duration; 5] = [
     Duration::from_secs(1),
     GAP,
@@ -38,10 +43,10 @@ const STEPS: [Duration; 5] = [
     PURGE_AFTER,
 ];
 
-/// The body of the target.
+/// Runs the target on one input.
 ///
 /// # Panics
-/// Where a law of merging is broken.
+/// Panics if a merge law is violated.
 pub fn run(input: &[u8]) {
     let mut script = Script::new(input);
     let mut stage = Stage::new();
@@ -55,18 +60,19 @@ pub fn run(input: &[u8]) {
     stage.deliver_all();
 }
 
-/// The nodes, and what the model says of them.
+/// The nodes and their reference models.
 struct Stage {
     now: Instant,
     nodes: Vec<Node>,
     models: Vec<Model>,
 }
 
-/// What one node should hold.
+/// The expected catalog of one node.
 #[derive(Clone, Default)]
 struct Model {
     held: BTreeMap<PeerId, Born>,
-    /// What was given up: nothing at and below its version may come back, but what a later run says.
+    /// The removed or purged entries. An entry with the same or a lower version is rejected, unless
+    /// it is from a later run.
     floor: BTreeMap<PeerId, Born>,
 }
 
@@ -144,18 +150,18 @@ impl Stage {
         }
     }
 
-    /// Delivers those of `batch` that exist by now, with the age that they have.
+    /// Delivers the entries of `batch` that already exist, with their current age.
     fn gossip(&mut self, node: usize, batch: &[&Born]) {
         let born: Vec<_> = batch.iter().filter(|born| born.at <= self.now).collect();
         let records = born.iter().map(|born| born.aged(self.now)).collect();
         self.nodes[node].gossip(records);
         for born in born {
-            // What is refused changes nothing, which `check` sees.
+            // A rejected entry changes nothing, which `check` verifies.
             let _refused = self.models[node].accept(self.now, born);
         }
     }
 
-    /// Feeds by hand, where the entry is new enough for its age to be none.
+    /// Feeds an entry manually if its age is zero, and otherwise delivers it by gossip.
     fn feed(&mut self, node: usize, born: &Born) {
         if born.at != self.now {
             return self.gossip(node, &[born]);
@@ -165,7 +171,7 @@ impl Stage {
         assert_eq!(done, expected.map_err(RequestError::Refused));
     }
 
-    /// Lets time pass on all nodes.
+    /// Advances the clock of all nodes.
     fn advance(&mut self, step: Duration) {
         self.now += step;
         for (node, model) in self.nodes.iter_mut().zip(&mut self.models) {
@@ -179,7 +185,7 @@ impl Stage {
         let [a, b] = self
             .nodes
             .get_disjoint_mut([dialer, acceptor])
-            .expect("they are two");
+            .expect("the nodes are distinct");
         nodes::synchronise(a, b);
         assert!(a.catalog().get_signed(&b.id).is_some());
         assert!(b.catalog().get_signed(&a.id).is_some());
@@ -191,16 +197,17 @@ impl Stage {
         }
     }
 
-    /// Delivers what no node may take, and what an earlier run of the node itself has said.
+    /// Delivers an entry that every node must reject, and an entry from another run of the node
+    /// itself.
     fn hear_what_is_wrong(&mut self, node: usize, script: &mut Script<'_>) {
         let done = self.nodes[node].request(Command::Feed(POOL.refused.clone()));
-        // Where it is outranked besides, it may be refused for that.
+        // If the entry is also outranked, it may be rejected for that reason.
         assert!(matches!(done, Err(RequestError::Refused(_))), "{done:?}");
         let own = &POOL.own[node][script.below(POOL.own[node].len())];
         self.nodes[node].hear_of_oneself(own);
     }
 
-    /// Delivers everything to everyone, each in an order of its own.
+    /// Delivers all entries to all nodes, in a different order for each node.
     fn deliver_all(&mut self) {
         for node in 0..NODES {
             let mut all: Vec<_> = POOL.entries.iter().collect();
@@ -216,7 +223,7 @@ impl Stage {
         }
         self.synchronise(0, 1);
         self.check();
-        // A node that was outbid under its own name is above that by now.
+        // By then, a node that received a higher entry under its own id has published a newer one.
         self.advance(nodes::RAISE_TIME_MAX);
         self.check();
         self.nodes.iter().for_each(Node::check_own_is_above);
@@ -227,13 +234,13 @@ impl Stage {
             assert!(node.catalog().get_signed(&node.id).is_some());
             for peer in &POOL.peers {
                 let shown = node.catalog().get_signed(peer);
-                assert_eq!(shown, model.visible(peer), "of {peer} at {}", self.now);
+                assert_eq!(shown, model.visible(peer), "entry of {peer} at {}", self.now);
             }
         }
     }
 }
 
-/// The messages of a synchronisation between two nodes that differ in much.
+/// Returns the messages of a synchronization between two nodes with many differences.
 pub(crate) fn session() -> Vec<SyncMessage> {
     let mut nodes = [Node::new(0), Node::new(1)];
     for (i, newcomer) in (NODES..NODES + 40).enumerate() {
@@ -247,11 +254,12 @@ pub(crate) fn session() -> Vec<SyncMessage> {
     nodes::synchronise(a, b)
 }
 
-/// Scripts that reach every kind of act.
+/// Returns scripts that cover every kind of action.
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
-    // One act to a row: the act, the node, and what the act reads besides. An entry is named by its peer
-    // and by its place among the peer's: two of each version, and a departure at 6 and 7.
+    // Each row is one action: its kind, the node, and its arguments. An entry is identified by its
+    // peer and its index among that peer's entries. There are two entries per version, and 6 and 7
+    // are departures.
     let scripts: [(&str, &[&[u8]]); 6] = [
         (
             "deliver",

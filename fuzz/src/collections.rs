@@ -1,7 +1,8 @@
-//! Any operations on each kind of collection, on two members.
+//! Fuzzes arbitrary operations on two replicas of each kind of collection.
 //!
-//! One applies all commands, the other is now and then given the state of the first in chunks. Whatever the operations are, both must answer the same and hold
-//! the same, and what is no state must be refused.
+//! Both replicas apply all commands, and the second occasionally restores a chunked snapshot of the
+//! first. Both must return the same outputs and hold the same state. A chunk of arbitrary bytes
+//! must either be rejected or restore a valid state.
 
 use bytes::Bytes;
 use smalti_base::id::Digest;
@@ -12,17 +13,17 @@ use smalti_core::collections::{Cell, Map, Once, PriorityQueue, Set, Vec as List}
 use crate::Seed;
 use crate::script::Script;
 
-/// Commands of one script. What follows is not read.
+/// The maximum number of commands of one script. The rest of the input is ignored.
 const COMMANDS_MAX: u64 = 100;
-/// The longest operations of a command.
+/// The bound on the encoded size of a command's operations, in bytes.
 const OPERATIONS_LEN_MAX: usize = 32;
-/// The longest chunks in which a state is given.
+/// The maximum size of a snapshot chunk in bytes.
 const CHUNK_LEN_MAX: usize = 64;
 
-/// The body of the target.
+/// Runs the target on one input.
 ///
 /// # Panics
-/// Where the two members do not hold the same.
+/// Panics if the two replicas diverge.
 pub fn run(input: &[u8]) {
     let mut script = Script::new(input);
     match script.below(6) {
@@ -35,7 +36,7 @@ pub fn run(input: &[u8]) {
     }
 }
 
-/// Scripts in which something is put into each kind, by its first operations.
+/// Returns a script for each kind of collection, which fills it using its first operations.
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
     let kinds = ["map", "vec", "set", "queue", "cell", "once"];
@@ -61,7 +62,7 @@ fn act<C: Collection>(script: &mut Script<'_>) {
                 let chunks = one.freeze().chunks(script.below(CHUNK_LEN_MAX));
                 other
                     .restore(&chunks)
-                    .expect("a member gives what another takes");
+                    .expect("a replica restores the snapshot of another");
             }
             2 => {
                 let chunk = Bytes::copy_from_slice(script.take(CHUNK_LEN_MAX));
@@ -70,7 +71,7 @@ fn act<C: Collection>(script: &mut Script<'_>) {
                     let chunks = third.freeze().chunks(CHUNK_LEN_MAX);
                     third
                         .restore(&chunks)
-                        .expect("what was taken is given again");
+                        .expect("a restored state produces a valid snapshot");
                 }
             }
             _ => {
@@ -78,13 +79,13 @@ fn act<C: Collection>(script: &mut Script<'_>) {
                 let command = Command::of_operations::<C>(count, script.take(len));
                 let outcomes =
                     [&mut one, &mut other].map(|machine| machine.apply(Index(index), &command));
-                assert_eq!(outcomes[0], outcomes[1], "members answer differently");
+                assert_eq!(outcomes[0], outcomes[1], "the replicas return different outputs");
             }
         }
         assert_eq!(
             digest(&one),
             digest(&other),
-            "members hold different things"
+            "the replicas have different states"
         );
     }
 }

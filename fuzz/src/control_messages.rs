@@ -29,7 +29,7 @@ const MESSAGES: [(&str, Transcoder, Body); 6] = [
     ("read-response", READ_RESPONSE, |_| {}),
 ];
 
-/// The body of the target.
+/// Runs the target on one input.
 ///
 /// # Panics
 /// Panics if a decoder violates one of its guarantees.

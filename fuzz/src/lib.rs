@@ -1,9 +1,11 @@
 //! Fuzz targets for Smalti.
 //!
-//! Each module is one target: `run` is its body, a function of the input's bytes alone that panics where a
-//! property does not hold, and `seeds` makes the corpus that it starts from. libFuzzer calls the body in
-//! `fuzz_targets/`; plain tests call it with the corpus and with inputs drawn from a seed, so that every
-//! test run executes it a bounded number of times.
+//! Each module is one target. Its `run` function is the target's body, which depends only on the
+//! input bytes and panics if a property is violated. Its `seeds` function returns the initial
+//! corpus.
+//!
+//! libFuzzer calls the bodies from `fuzz_targets/`. Ordinary tests call them with the corpus and
+//! with seeded random inputs, so that every test run executes each body a bounded number of times.
 
 pub mod bonds;
 pub mod catalog_merge;
@@ -23,24 +25,24 @@ pub mod wire_decode;
 
 use std::process::ExitCode;
 
-/// A seed input, and the name of the file that it is kept in.
+/// The file name and the contents of a seed input.
 pub type Seed = (String, Vec<u8>);
 
-/// The body of a target; it panics where a property does not hold.
+/// The body of a target, which panics if a property is violated.
 pub type Body = fn(&[u8]);
 
 /// A fuzz target.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
-    /// What it is called.
+    /// The name of the target.
     pub name: &'static str,
-    /// Its body.
+    /// The function that runs one input.
     pub body: Body,
-    /// Makes the inputs that it starts from.
+    /// The function that returns the initial corpus.
     pub seeds: fn() -> Vec<Seed>,
 }
 
-/// Every target.
+/// All fuzz targets.
 pub const TARGETS: [Target; 13] = [
     Target {
         name: "bonds",
@@ -109,7 +111,7 @@ pub const TARGETS: [Target; 13] = [
     },
 ];
 
-/// Runs `body` on the files named by the program's arguments: a corpus, or inputs that failed.
+/// Runs `body` on each file in the command-line arguments, such as a corpus or failing inputs.
 pub fn run_files(body: Body) -> ExitCode {
     let mut status = ExitCode::SUCCESS;
     for path in std::env::args_os().skip(1) {

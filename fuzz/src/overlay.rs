@@ -1,6 +1,8 @@
-//! A node of the overlay among neighbours that connect, vanish and say whatever they like, in any order and at any time.
+//! Fuzzes an overlay node whose neighbors connect, disconnect and send arbitrary messages, in any
+//! order and at any time.
 //!
-//! The input is a script. After each act the machine's invariants must hold, its timers must be served when they run out, and it must come to rest.
+//! The input is a script. After each action, the state machine must satisfy its invariants, handle
+//! its expired timers, and become idle.
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
@@ -14,15 +16,15 @@ use smalti_discovery::{Command, Config, Fingerprint, Input, Message, Priority, R
 use crate::Seed;
 use crate::script::Script;
 
-/// Others that there are.
+/// The number of other peers.
 const PEERS: usize = 12;
-/// Acts of one script. What follows is not read.
+/// The maximum number of actions of one script. The rest of the input is ignored.
 const ACTS_MAX: usize = 200;
-/// The maximum number of outputs per step, and of timeouts per act.
+/// The maximum number of outputs per step, and of timeouts per action.
 const LIMIT: usize = 4_096;
-/// Peers in one message.
+/// The bound on the number of peers in one message.
 const LISTED_MAX: usize = 8;
-/// How far time may move in one act.
+/// The durations by which one action can advance the clock.
 const STEPS: [Duration; 4] = [
     Duration::from_millis(10),
     Duration::from_secs(1),
@@ -30,10 +32,10 @@ const STEPS: [Duration; 4] = [
     Duration::from_secs(200),
 ];
 
-/// The body of the target.
+/// Runs the target on one input.
 ///
 /// # Panics
-/// Where an invariant is broken, or the machine does not come to rest.
+/// Panics if an invariant is violated, or if the state machine does not become idle.
 pub fn run(input: &[u8]) {
     let mut script = Script::new(input);
     let mut node = Node::new();
@@ -45,7 +47,7 @@ pub fn run(input: &[u8]) {
     }
 }
 
-/// Scripts in which the node gets neighbours, and some of each message is said.
+/// Returns scripts in which the node gains neighbors and receives every kind of message.
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
     let joins: Vec<u8> = (0..6).flat_map(|peer| [0, peer, 3, peer, 0, 1]).collect();
@@ -72,13 +74,13 @@ impl Node {
     fn new() -> Self {
         let mut rng = ChaCha8Rng::from_seed([3; 32]);
         let identity = identity("fuzz", "node", Incarnation::from_rng(&mut rng));
-        // Signing takes most of the time, so the node repeats itself seldom.
+        // Signing dominates the run time, so the node announces itself rarely.
         let config = Config::builder()
             .with_purge_after(Duration::from_secs(3_600))
             .with_announce_interval(Duration::from_secs(1_000))
             .no_auto_bootstrap()
             .build();
-        let config = config.expect("the configuration makes sense");
+        let config = config.expect("the configuration is valid");
         let mut driver = isolated(Instant::ZERO, identity, config, rng).with_limit(LIMIT);
         driver.responder = offline;
         let peers = (0..PEERS as u8).map(|number| {

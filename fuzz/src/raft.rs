@@ -1,10 +1,16 @@
-//! A group of a few members that agree, on a network and disks that do what the script says.
+//! Fuzzes a small Raft group whose network and disks are controlled by a script.
 //!
-//! The first byte of the input chooses between two modes. In the first all members are honest: whatever is
-//! lost, sent twice, put out of order or cut off, and whoever crashes, no two lead one term, what is
-//! committed or applied is the same everywhere and is never lost, each command is applied once, reads see
-//! what was acknowledged, and nothing is promised that is not durable. In the second any member may say
-//! anything: nothing panics, no number overflows, and neither work nor outputs grow without bounds.
+//! The first byte of the input selects one of two modes. In the first mode, all members are honest.
+//! Despite loss, duplication, reordering, partitions and crashes, these properties must hold:
+//!
+//! - Each term has at most one leader.
+//! - Committed and applied entries are the same on all members, and are never lost.
+//! - Each command is applied once.
+//! - Reads reflect all acknowledged commands.
+//! - Every promise is durable before it is sent.
+//!
+//! In the second mode, any member may send arbitrary messages. No member may panic or overflow, and
+//! work and outputs must stay bounded.
 
 mod group;
 mod hostile;
@@ -17,15 +23,15 @@ use smalti_consensus::{Config, Input, LeadershipPreference, StorageClass};
 use crate::Seed;
 use crate::script::Script;
 
-/// Members of a group.
+/// The maximum number of members.
 const NODES_MAX: usize = 5;
-/// So many bytes at the front of an input say how the group is run.
+/// The number of bytes at the start of an input that configure the group.
 pub const SETUP_LEN: usize = 8;
-/// Acts of one script. What follows is not read.
+/// The maximum number of actions of one script. The rest of the input is ignored.
 const ACTS_MAX: usize = 256;
-/// Steps of one act without faults.
+/// The maximum number of fault-free steps in one action.
 const STEPS_MAX: usize = 128;
-/// How far time may move in one act.
+/// The durations by which one action can advance the clock.
 const WAITS: [Duration; 5] = [
     Duration::from_millis(1),
     Duration::from_millis(500),
@@ -34,10 +40,10 @@ const WAITS: [Duration; 5] = [
     Duration::from_secs(60),
 ];
 
-/// The body of the target.
+/// Runs the target on one input.
 ///
 /// # Panics
-/// Where a member does, or a promise of the group is broken.
+/// Panics if a member panics, or if a safety property is violated.
 pub fn run(input: &[u8]) {
     let mut script = Script::new(input);
     let mut group = Group::new(setup(&mut script));
@@ -52,7 +58,7 @@ pub fn run(input: &[u8]) {
     }
 }
 
-/// How the group is run: [`SETUP_LEN`] bytes.
+/// Reads the configuration of the group from the first [`SETUP_LEN`] bytes.
 fn setup(script: &mut Script<'_>) -> Setup {
     let is_honest = script.below(2) == 0;
     let nodes = 1 + script.below(NODES_MAX);
@@ -69,7 +75,7 @@ fn setup(script: &mut Script<'_>) -> Setup {
         .with_log_window(script.below(8) as u64)
         .with_sessions_max([4_096, 1, 2, 5][usize::from(flags >> 2 & 3)])
         .with_session_bytes_max([1 << 20, 0, 40, 80][usize::from(flags >> 4 & 3)]);
-    config.validate().expect("it is made of what makes sense");
+    config.validate().expect("the configuration is valid");
     let preferences = script.byte();
     let preference = |node: usize| match preferences >> node & 1 {
         1 if node.is_multiple_of(2) => LeadershipPreference::Observer,
@@ -88,7 +94,7 @@ fn setup(script: &mut Script<'_>) -> Setup {
     }
 }
 
-/// One act, by its number.
+/// The codes of the actions.
 mod acts {
     pub(super) const RUN: u8 = 0;
     pub(super) const STEP: u8 = 1;
@@ -116,7 +122,7 @@ mod acts {
     pub(super) const DECODE: u8 = 23;
     pub(super) const ANSWER: u8 = 24;
     pub(super) const RUN_LYING: u8 = 25;
-    /// So many are taken by members of any kind; those after them are of hostile ones.
+    /// The number of actions for honest members. Higher codes apply only to hostile members.
     pub(super) const HONEST: usize = 21;
     pub(super) const ALL: usize = 26;
 }
@@ -212,7 +218,7 @@ fn act(group: &mut Group, script: &mut Script<'_>) {
     }
 }
 
-/// One act of a hostile member.
+/// Performs one action of a hostile member.
 fn lie(group: &mut Group, act: u8, node: usize, script: &mut Script<'_>) {
     match act {
         acts::LIE | acts::DECODE => {
@@ -262,14 +268,14 @@ fn lie(group: &mut Group, act: u8, node: usize, script: &mut Script<'_>) {
     }
 }
 
-/// Takes a message from the wire.
+/// Removes a message from the wire.
 fn pick(group: &mut Group, script: &mut Script<'_>) -> Option<Packet> {
     let at = usize::from(script.byte());
     let count = group.cluster.wire.len();
     group.cluster.wire.remove(at.checked_rem(count)?)
 }
 
-/// Scripts that found groups of each kind, and bring about most of what may go wrong.
+/// Returns scripts that create groups of each kind and inject most kinds of faults.
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
     use acts::*;

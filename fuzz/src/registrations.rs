@@ -238,7 +238,7 @@ fn simulate(input: &[u8]) -> Cluster {
     cluster
 }
 
-/// The body of the target.
+/// Runs the target on one input.
 ///
 /// # Panics
 /// Panics if a state machine violates an invariant.

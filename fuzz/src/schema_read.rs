@@ -1,9 +1,11 @@
-//! Arbitrary bytes as the schema of a type, and arbitrary data that this type is said to have written.
+//! Fuzzes schema-based decoding with an arbitrary schema and arbitrary data.
 //!
-//! Whatever both are, reading ends soon and never panics. Data of a type's own are read alike with and without its schema. Where a
-//! type is said to read nothing of a schema, it reads nothing. What is written anew by a schema is the same from then on.
+//! Decoding must terminate quickly and never panic. A type must decode its own data identically
+//! with and without its schema. If a schema is reported as unreadable, decoding must fail.
+//! Re-encoding data with the same schema must be idempotent.
 //!
-//! The first byte of the input chooses the type that reads, and two tell how long the schema is. The data follow it.
+//! The first byte of the input selects the reading type, and the next two bytes are the length of
+//! the schema. The data follow the schema.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -16,7 +18,7 @@ use smalti_base::wire::{DecodeError, decode_bounded, encode};
 use crate::Seed;
 use crate::script::Script;
 
-/// A type with one of each kind.
+/// A type that contains every kind of value.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Order {
@@ -47,7 +49,7 @@ struct Line {
     is_open: bool,
 }
 
-/// Types that hold themselves, and little else.
+/// A recursive type with no other contents, like the two types below.
 #[derive(Debug, Serialize, Deserialize)]
 struct Endless(Box<Endless>);
 
@@ -61,11 +63,11 @@ enum Tree {
     Several { before: Vec<Tree>, after: Vec<Tree> },
 }
 
-/// Passes over all that it reads.
+/// A type that skips all fields.
 #[derive(Debug, Serialize, Deserialize)]
 struct Nothing {}
 
-/// The types that read, in the order of the byte that chooses them.
+/// The reading types, indexed by the first byte of the input.
 const READERS: [fn(&Schema, &[u8]); 5] = [
     read::<Order>,
     read::<Tree>,
@@ -74,17 +76,17 @@ const READERS: [fn(&Schema, &[u8]); 5] = [
     read::<Nothing>,
 ];
 
-/// The body of the target.
+/// Runs the target on one input.
 ///
 /// # Panics
-/// Where reading breaks what is promised of it.
+/// Panics if decoding violates one of its guarantees.
 pub fn run(input: &[u8]) {
     let mut script = Script::new(input);
     let reader = READERS[script.below(READERS.len())];
     let len = script.short();
     let (schema, data) = (script.take(len), script.rest());
     if let Ok(schema) = Schema::from_bytes(schema) {
-        let bytes = schema.to_bytes().expect("it came from bytes");
+        let bytes = schema.to_bytes().expect("a decoded schema can be encoded");
         assert_eq!(Schema::from_bytes(&bytes).as_ref(), Ok(&schema));
         write_anew(data, &schema, &schema);
         reader(&schema, data);
@@ -94,16 +96,16 @@ pub fn run(input: &[u8]) {
 fn read<T: Debug + Serialize + DeserializeOwned + 'static>(schema: &Schema, data: &[u8]) {
     let own = Schema::of::<T>();
     let plain = decode_bounded::<T>(data);
-    // Where one of them is only just within its bounds, the other may be beyond.
+    // If one decoder is just within its limits, the other may exceed them.
     if plain.as_ref().err() != Some(&DecodeError::Unbounded) {
         let (plain, read) = (plain.ok(), decode_as::<T>(data, own).ok());
-        // Numbers that are none are not equal to themselves.
+        // The comparison uses strings, because NaN is not equal to itself.
         assert_eq!(format!("{read:?}"), format!("{plain:?}"));
     }
     let (fit, read) = (fit::<T>(schema), decode_as::<T>(data, schema));
     assert!(
         fit.is_readable || read.is_err(),
-        "it was read, other than {fit:?} says"
+        "decoding succeeded despite {fit:?}"
     );
     write_anew(data, schema, own);
     write_anew(data, own, schema);
@@ -115,13 +117,13 @@ fn write_anew(data: &[u8], from: &Schema, to: &Schema) {
     }
 }
 
-/// Types with a value of each.
+/// Returns the schema and a value of several types.
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
     fn seed<T: Serialize + DeserializeOwned + 'static>(name: &str, reader: u8, value: &T) -> Seed {
-        let schema = Schema::of::<T>().to_bytes().expect("it is short");
-        let len = u16::try_from(schema.len()).expect("it is short");
-        let data = encode(value).expect("it can be encoded");
+        let schema = Schema::of::<T>().to_bytes().expect("the schema is short");
+        let len = u16::try_from(schema.len()).expect("the schema is short");
+        let data = encode(value).expect("the value can be encoded");
         let input = [&[reader][..], &len.to_le_bytes(), &schema, &data].concat();
         (name.to_owned(), input)
     }

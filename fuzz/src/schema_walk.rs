@@ -13,7 +13,7 @@ use smalti_base::wire::Values;
 use crate::script::Script;
 use crate::{Seed, schema_read, small_stack};
 
-/// The body of the target.
+/// Runs the target on one input.
 ///
 /// # Panics
 /// Panics if a walker violates one of its guarantees.

@@ -1,6 +1,6 @@
 //! Reads decisions from a fuzzer's bytes.
 
-/// The bytes of an input, taken from the front. Where they have run out, zeros follow.
+/// A cursor over the bytes of an input. After the end of the input, every byte is zero.
 pub(crate) struct Script<'a>(&'a [u8]);
 
 impl<'a> Script<'a> {
@@ -22,7 +22,7 @@ impl<'a> Script<'a> {
         }
     }
 
-    /// A number below `bound`, which is at most 256.
+    /// Returns a number below `bound`, which must be at most 256.
     pub(crate) fn below(&mut self, bound: usize) -> usize {
         usize::from(self.byte()) % bound
     }
@@ -38,14 +38,14 @@ impl<'a> Script<'a> {
         self.take(len.into())
     }
 
-    /// The next `len` bytes, or all that is left.
+    /// Returns the next `len` bytes, or all remaining bytes if there are fewer.
     pub(crate) fn take(&mut self, len: usize) -> &'a [u8] {
         let (taken, rest) = self.0.split_at(len.min(self.0.len()));
         self.0 = rest;
         taken
     }
 
-    /// All that is left.
+    /// Returns the remaining bytes.
     pub(crate) const fn rest(&self) -> &'a [u8] {
         self.0
     }

@@ -1,9 +1,10 @@
-//! Files that are anything into the durable store, which is opened and read.
+//! Opens and reads the durable store with arbitrary file contents.
 //!
-//! Nothing panics, and what is found in a file that was altered is what was written: all of it, or all but
-//! the last commit, where the file's mark was altered with it. The first byte of the input chooses how the
-//! file is made: of the input's bytes alone, of them behind a sound beginning, or of a sound file that the
-//! rest of the input alters.
+//! The store must not panic. If it opens an altered file, it must return exactly the data that was
+//! written. The last commit may be missing if the commit marker was also altered.
+//!
+//! The first bytes of the input select how the file is built: from the input alone, from a valid
+//! prefix followed by the input, or from a valid file that the rest of the input alters.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -24,34 +25,34 @@ use crate::script::Script;
 
 const FILE: &str = "node.store";
 
-/// Where the journal begins, behind the store's own pages.
+/// The offset of the journal, which follows the store's own pages.
 const JOURNAL_AT: usize = 12_288;
-/// Where the database begins, behind the journal.
+/// The offset of the database, which follows the journal.
 const DATABASE_AT: usize = JOURNAL_AT + 262_144;
-/// So long is the database's header, of which each byte counts.
+/// The length of the database header, in which every byte is significant.
 const DATABASE_HEADER_LEN: usize = 320;
-/// A file is lengthened by no more, so that its size follows from the input's.
+/// The maximum growth of a file per alteration, so that the input size bounds the file size.
 const LENGTHENED_MAX: usize = 1 << 16;
 
 type Contents = BTreeMap<GroupId, Recovered>;
 
-/// A sound file, and what may be found in it.
+/// An intact file, and the contents after its last two commits.
 struct Sound {
     file: Vec<u8>,
     last: Contents,
     before: Contents,
 }
 
-/// One that was closed, and one that was not.
+/// An intact file that was closed cleanly, and one that was not.
 static SOUND: LazyLock<[Sound; 2]> = LazyLock::new(|| [true, false].map(sound));
 
-/// The body of the target.
+/// Runs the target on one input.
 ///
 /// # Panics
-/// Where the store does, or holds what was never written.
+/// Panics if the store panics, or returns data that was never written.
 pub fn run(input: &[u8]) {
     #[cfg(fuzzing)]
-    silence::once();
+    panic_filter::once();
     let mut script = Script::new(input);
     let sound = &SOUND[script.below(SOUND.len())];
     let kept = match script.below(5) {
@@ -70,14 +71,15 @@ pub fn run(input: &[u8]) {
     match read(file) {
         Ok(found) => assert!(
             found == sound.last || found == sound.before,
-            "it was never written"
+            "the store returns data that was never written"
         ),
         Err(StorageError::Damaged { .. } | StorageError::Foreign { .. }) => {}
-        Err(error) => panic!("the disk is sound: {error}"),
+        Err(error) => panic!("unexpected error without disk faults: {error}"),
     }
 }
 
-/// Changes bits, overwrites, moves parts about, cuts and lengthens, as the input says.
+/// Flips bits, overwrites or copies ranges, and truncates or extends the file, as the script
+/// specifies.
 fn alter(file: &mut Vec<u8>, script: &mut Script<'_>) {
     while !script.is_empty() && !file.is_empty() {
         let act = script.below(8);
@@ -104,7 +106,8 @@ fn alter(file: &mut Vec<u8>, script: &mut Script<'_>) {
     }
 }
 
-/// A place in the file: half of the time in its headers or its journal.
+/// Returns an offset in the file. Half of the offsets are in the headers, the journal or the start
+/// of the database.
 fn place(file: &[u8], script: &mut Script<'_>) -> usize {
     let page = usize::from(script.byte());
     let rest = usize::from(script.byte()) << 8 | usize::from(script.byte());
@@ -139,9 +142,10 @@ fn read(file: Vec<u8>) -> Result<Contents, StorageError> {
     contents(&mut open(&disk)?)
 }
 
-/// A store of two groups, with logs and a snapshot, of which the database has the first rounds at least.
+/// Builds a store of two groups with logs and a snapshot. At least the first rounds are in the
+/// database.
 fn sound(is_closed: bool) -> Sound {
-    const SOUND: &str = "the disk is sound";
+    const SOUND: &str = "the disk has no faults";
     let disk = SimDisk::new(&Streams::new(1));
     let mut store = open(&disk).expect(SOUND);
     let mut before = Contents::new();
@@ -163,11 +167,12 @@ fn sound(is_closed: bool) -> Sound {
     } else {
         disk.kill();
     }
-    let file = disk.contents(FILE).expect("it was made");
+    let file = disk.contents(FILE).expect("the file exists");
     Sound { file, last, before }
 }
 
-/// Three entries in each round, the last of them long; a snapshot in the fifth.
+/// Returns the write of a round: three entries, the last of which is long, and a snapshot in round
+/// 5.
 fn write(round: u64) -> Write {
     let position = Position {
         term: Term(1),
@@ -219,7 +224,7 @@ fn entry(index: u64, nth: u64) -> Entry {
     }
 }
 
-/// Inputs that reach each way of making a file.
+/// Returns inputs that cover each way of building a file.
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
     let inputs: [(&str, &[u8]); 14] = [
@@ -242,10 +247,10 @@ pub fn seeds() -> Vec<Seed> {
     inputs.iter().map(seed).collect()
 }
 
-/// libFuzzer ends the process at the first panic, also at one that is caught; the store catches those of
-/// redb.
+/// Filters the panics of redb, which the store catches. libFuzzer otherwise aborts at the first
+/// panic, even if it is caught.
 #[cfg(fuzzing)]
-mod silence {
+mod panic_filter {
     use std::panic;
     use std::sync::Once;
 

@@ -40,7 +40,7 @@ static INTACT: LazyLock<[Vec<u8>; 2]> = LazyLock::new(|| {
     FILES.map(|name| disk.contents(name).expect("the history has two files"))
 });
 
-/// The body of the target.
+/// Runs the target on one input.
 ///
 /// # Panics
 /// Panics if a reader returns data that was not written, or loses more than it must.

@@ -1,6 +1,7 @@
-//! Arbitrary bytes as a token, and as the answer of a node that is asked for its tickets.
+//! Parses arbitrary bytes as a token, and as a message of the ticket exchange.
 //!
-//! Reading ends and never panics, no token is taken that the key has not signed, and what is read of one says the same when it is read again.
+//! Parsing must terminate, never panic, and be deterministic. A token is accepted only if the key
+//! has signed it.
 
 use smalti::discovery::{PeerAddr, PeerEntry};
 use smalti::primitives::WallTime;
@@ -19,7 +20,7 @@ fn node() -> PeerId {
     SecretKey::from("node").peer_id()
 }
 
-/// A token that the key has signed.
+/// Returns a token that the key has signed.
 fn good() -> Vec<u8> {
     let builder = JwtTicketBuilder::new(key())
         .issuer("ops")
@@ -28,13 +29,13 @@ fn good() -> Vec<u8> {
     ticket.data.to_vec()
 }
 
-/// The body of the target.
+/// Runs the target on one input.
 ///
 /// # Panics
-/// Where a property does not hold.
+/// Panics if a property is violated.
 pub fn run(input: &[u8]) {
     if let Ok(message) = wire::decode::<Message>(input) {
-        let encoded = wire::encode(&message).expect("what was read can be written");
+        let encoded = wire::encode(&message).expect("a decoded message can be encoded");
         assert_eq!(wire::decode(&encoded), Ok(message));
     }
     let entry = PeerEntry::new(NetworkId::from("net"), PeerAddr::new(node(), []));
@@ -42,22 +43,23 @@ pub fn run(input: &[u8]) {
     let jwt = Jwt::with_key(key().verifying_key()).allow_non_expiring();
     let is_taken = jwt.validate(input, &holder).is_ok();
     let Ok(token) = Token::parse(input) else {
-        assert!(!is_taken, "what cannot be read is taken");
+        assert!(!is_taken, "an unparsable token is accepted");
         return;
     };
     assert!(!is_taken || token.is_signed_by(&key().verifying_key()));
-    // Ed25519 signatures and base64url without padding have one form: a token that differs in anything is another one.
+    // Ed25519 signatures and unpadded base64url are canonical, so any other input is a different
+    // token.
     assert!(
         !is_taken || input.trim_ascii() == good(),
-        "a forged token is taken"
+        "a forged token is accepted"
     );
     assert_eq!(Token::parse(input).as_ref(), Ok(&token));
 }
 
-/// The inputs that the corpus starts from.
+/// Returns the initial corpus.
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
-    let secret = SigningKey::hs256(&[7; 32]).expect("it is long enough");
+    let secret = SigningKey::hs256(&[7; 32]).expect("the secret is long enough");
     let other = JwtTicketBuilder::new(secret.with_id("a"));
     let other = other.audience("x").issued_at(WallTime::from_micros(0));
     let shown = Message::Show(vec![good().into(), vec![1, 2].into()]);

@@ -1,7 +1,7 @@
-//! Arbitrary bytes into every decoder that bytes from the network reach.
+//! Feeds arbitrary bytes to the decoders that handle network input.
 //!
-//! No decoder panics, and what decodes encodes to bytes that decode to the same value. The first byte of
-//! the input chooses the decoder, the rest is decoded.
+//! No decoder may panic, and every decoded value must survive a round trip. The first byte of the
+//! input selects the decoder, which decodes the rest.
 
 use std::fmt::Debug;
 use std::str::FromStr;
@@ -39,7 +39,7 @@ use smalti_messaging::streams::{
 use crate::script::Script;
 use crate::{Body, Seed};
 
-/// The decoders, in the order of the byte that chooses them.
+/// The decoders, indexed by the first byte of the input.
 const DECODERS: [(&str, Body); 10] = [
     ("frames", frames),
     ("hello", hello),
@@ -53,25 +53,25 @@ const DECODERS: [(&str, Body); 10] = [
     ("envelope", envelope),
 ];
 
-/// The body of the target.
+/// Runs the target on one input.
 ///
 /// # Panics
-/// Where a decoder breaks what is promised of it.
+/// Panics if a decoder violates one of its guarantees.
 pub fn run(input: &[u8]) {
     let mut script = Script::new(input);
     let (_, decoder) = DECODERS[script.below(DECODERS.len())];
     decoder(script.rest());
 }
 
-/// What decodes encodes to what decodes to the same.
+/// Decodes a value, and checks that encoding and decoding it again returns the same value.
 fn round_trip<T: Serialize + DeserializeOwned + PartialEq + Debug>(bytes: &[u8]) -> Option<T> {
     let value: T = decode(bytes).ok()?;
-    let encoded = encode(&value).expect("what was decoded can be encoded");
+    let encoded = encode(&value).expect("a decoded value can be encoded");
     assert_eq!(decode::<T>(&encoded).as_ref(), Ok(&value));
     Some(value)
 }
 
-/// What is parsed is shown as text that parses to the same.
+/// Parses a value, and checks that formatting and parsing it again returns the same value.
 fn round_trip_text<T: FromStr + ToString + PartialEq + Debug>(text: &str) {
     if let Ok(value) = text.parse::<T>() {
         let shown = value.to_string();
@@ -79,7 +79,8 @@ fn round_trip_text<T: FromStr + ToString + PartialEq + Debug>(text: &str) {
     }
 }
 
-/// The frames do not depend on the chunks in which their bytes arrive, and are made of those bytes.
+/// Checks that framing does not depend on how the bytes are chunked, and that the frames reproduce
+/// the input.
 fn frames(input: &[u8]) {
     let mut script = Script::new(input);
     let len_max = 1 << script.below(8);
@@ -93,7 +94,7 @@ fn frames(input: &[u8]) {
     let (mut frames, mut chunked_end) = (Vec::new(), Ok(()));
     let mut left = stream.clone();
     while !left.is_empty() && chunked_end.is_ok() {
-        // The lengths of the chunks follow from the bytes too, so that no input is needed for them.
+        // The chunk lengths are derived from the stream's bytes, so that they consume no input.
         let len = 1 + usize::from(left[0]) % chunk_len_max;
         chunked.push(left.split_to(len.min(left.len())));
         let (more, now) = drain(&mut chunked);
@@ -104,7 +105,7 @@ fn frames(input: &[u8]) {
 
     let mut encoded = BytesMut::new();
     for frame in &frames {
-        append_frame(frame, len_max, &mut encoded).expect("it was within the limit");
+        append_frame(frame, len_max, &mut encoded).expect("the frame is within the limit");
     }
     assert!(stream.starts_with(&encoded));
     if end.is_ok() {
@@ -132,7 +133,7 @@ fn hello(input: &[u8]) {
         let closed = hello.judge(side, &CONTEXT, std::slice::from_ref(&SECRET));
         assert!(
             open.is_err() || closed.is_err(),
-            "a hello fits an open network and a closed one"
+            "a hello is valid for both an open and a closed network"
         );
     }
 }
@@ -166,14 +167,14 @@ fn entry(input: &[u8]) {
     }
 }
 
-/// Criteria are evaluated, as a producer does.
+/// Decodes a subscription and evaluates its criteria, as a producer does.
 fn subscribe(input: &[u8]) {
     round_trip::<SubscribeFrom>(input);
     let Some(subscribe) = round_trip::<Subscribe>(input) else {
         return;
     };
     if let Some(criteria) = subscribe.criteria {
-        // Whatever they choose.
+        // The results do not matter, but evaluation must not panic.
         let _ = criteria.selects(&(7, "text", [Some(true), None]));
         let _ = criteria.selects_bytes(input);
     }
@@ -183,7 +184,7 @@ fn reply(input: &[u8]) {
     round_trip::<Reply>(input);
 }
 
-/// What members of a group say to each other; commands are looked into, as whoever applies them does.
+/// Decodes a message between group members, and iterates over its commands as a replica does.
 fn envelope(input: &[u8]) {
     let Some(envelope) = round_trip::<Envelope>(input) else {
         return;
@@ -210,7 +211,7 @@ fn envelope(input: &[u8]) {
     }
 }
 
-/// A segment has one encoding, so that writing its messages anew gives its bytes.
+/// Checks that a segment has a canonical encoding: rewriting its messages reproduces the input.
 fn segment(input: &[u8]) {
     selected_segment(input);
     if let Ok(Some((first, said))) = parse_marker(input) {
@@ -242,7 +243,7 @@ fn segment(input: &[u8]) {
     assert_eq!(&written[FRAME_HEADER_LEN..], input);
 }
 
-/// The same of a segment that passes over messages.
+/// Checks the canonical encoding of a filtered segment, which skips messages.
 fn selected_segment(input: &[u8]) {
     let Ok(mut left) = Segment::parse_selected(Bytes::copy_from_slice(input)) else {
         return;
@@ -283,7 +284,7 @@ const CONTEXT: HelloContext = HelloContext {
 static SECRET: LazyLock<NetworkSecret> =
     LazyLock::new(|| NetworkSecret::new("secret", CONTEXT.network));
 
-/// What real nodes say, for each decoder.
+/// Returns valid messages for each decoder.
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
     let mut seeds = Vec::new();
@@ -306,11 +307,11 @@ pub fn seeds() -> Vec<Seed> {
     let content = PeerEntry::new(CONTEXT.network, address.clone())
         .with_tags(["matcher", "eu"].map(Tag::from))
         .with_stream(StreamId::from("orders"), stream);
-    let verified = VerifiedEntry::sign(content.clone(), &key).expect("it is within bounds");
+    let verified = VerifiedEntry::sign(content.clone(), &key).expect("the entry is within the limits");
 
     let mut wire = BytesMut::new();
     for message in [&b"first"[..], b"", b"second"] {
-        append_frame(message, 16, &mut wire).expect("it is short");
+        append_frame(message, 16, &mut wire).expect("the message is short");
     }
     let mut framed = vec![4, 4];
     framed.extend_from_slice(&wire);
@@ -329,8 +330,8 @@ pub fn seeds() -> Vec<Seed> {
     for (i, message) in crate::catalog_merge::session().iter().enumerate() {
         add(&format!("sync-message-{i}"), &message.encode());
     }
-    add("entry-signed", &encode(&verified).expect("it is an entry"));
-    add("entry-content", &encode(&content).expect("it is an entry"));
+    add("entry-signed", &encode(&verified).expect("the entry can be encoded"));
+    add("entry-content", &encode(&content).expect("the entry can be encoded"));
     add("text-address", address.to_string().as_bytes());
 
     let subscribe = Subscribe {
@@ -339,7 +340,7 @@ pub fn seeds() -> Vec<Seed> {
         consumer: ConsumerNumber(1),
         criteria: None,
     };
-    add("subscribe", &encode(&subscribe).expect("it can be encoded"));
+    add("subscribe", &encode(&subscribe).expect("the message can be encoded"));
     let urgent = Criteria::field("tags").is("urgent") | Criteria::field("2.price").above(1.5);
     let selective = Subscribe {
         criteria: Some(urgent & !Criteria::field("1").starts_with("old")),
@@ -347,7 +348,7 @@ pub fn seeds() -> Vec<Seed> {
     };
     add(
         "subscribe-criteria",
-        &encode(&selective).expect("it can be encoded"),
+        &encode(&selective).expect("the message can be encoded"),
     );
     let place = Place {
         instance: UniqueId::from("life"),
@@ -358,14 +359,14 @@ pub fn seeds() -> Vec<Seed> {
         beginning: Beginning::At(place),
         tickets: None,
     };
-    add("subscribe-from", &encode(&from).expect("it can be encoded"));
+    add("subscribe-from", &encode(&from).expect("the message can be encoded"));
     let until = Marker::Until {
         end: 9,
         is_live: true,
     };
     add("segment-marker", &marker(7, &until)[FRAME_HEADER_LEN..]);
     for (name, reply) in replies() {
-        add(name, &encode(&reply).expect("it can be encoded"));
+        add(name, &encode(&reply).expect("the reply can be encoded"));
     }
     let mut frame = BytesMut::new();
     let mut writer = SegmentWriter::begin(&mut frame, 7, WallTime::from_micros(1));
@@ -374,7 +375,7 @@ pub fn seeds() -> Vec<Seed> {
             out.extend_from_slice(message);
             Ok(())
         });
-        pushed.expect("it is short");
+        pushed.expect("the message is short");
     }
     writer.seal(&mut frame);
     add("segment", &frame[FRAME_HEADER_LEN..]);
@@ -385,7 +386,7 @@ pub fn seeds() -> Vec<Seed> {
             out.extend_from_slice(message);
             Ok(())
         });
-        pushed.expect("it is short");
+        pushed.expect("the message is short");
     }
     writer.seal(&mut frame);
     add("segment-selected", &frame[FRAME_HEADER_LEN..]);
@@ -398,7 +399,7 @@ pub fn seeds() -> Vec<Seed> {
             relay: None,
             message,
         };
-        let encoded = encode(&envelope).expect("it can be encoded");
+        let encoded = encode(&envelope).expect("the envelope can be encoded");
         add(&format!("envelope-{name}"), &encoded);
     }
     seeds

@@ -1,4 +1,4 @@
-//! Runs the bodies of the fuzz targets a bounded number of times, on inputs drawn from a seed.
+//! Runs the body of each fuzz target on a bounded number of seeded random inputs.
 
 use rand::{Rng, RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -8,17 +8,17 @@ use smalti_fuzz::{
     wire_decode,
 };
 
-/// Inputs of each kind for the decoders, which take microseconds.
+/// The number of random inputs, and of mutated seeds, for decoders, which take microseconds.
 const DECODED: usize = 5_000;
-/// Inputs of each kind for schemas, of which some stand for long work.
+/// The number of inputs of each kind for schemas, some of which are slow to process.
 const READ: usize = 2_000;
-/// Inputs of each kind for the scripts, which take milliseconds.
+/// The number of inputs of each kind for scripts, which take milliseconds.
 const SCRIPTS: usize = 200;
-/// Inputs of each kind for files of a store, which take tens of milliseconds.
+/// The number of inputs of each kind for store files, which take tens of milliseconds.
 const FILES: usize = 100;
-/// Inputs of each kind for groups, which take milliseconds.
+/// The number of inputs of each kind for groups, which take milliseconds.
 const GROUPS: usize = 300;
-/// The longest input.
+/// The maximum length of a random input.
 const LEN_MAX: usize = 256;
 
 #[test]
@@ -61,7 +61,7 @@ fn groups_hold_for_inputs_of_a_seed() {
     run_drawn(raft::run, &raft::seeds(), GROUPS);
 }
 
-/// A script of its own seldom creates a group, so what is drawn goes on from one that is there.
+/// A random script rarely creates a group, so this test appends random actions to a seed that does.
 #[test]
 fn groups_that_are_created_hold_for_acts_of_a_seed() {
     let seeds = raft::seeds();
@@ -117,7 +117,7 @@ fn empty_input_passes() {
     }
 }
 
-/// Runs `body` on `count` random inputs and on `count` seeds with something changed.
+/// Runs `body` on `count` random inputs and on `count` mutated seeds.
 fn run_drawn(body: Body, seeds: &[Seed], count: usize) {
     let mut rng = ChaCha8Rng::seed_from_u64(1);
     for _ in 0..count {
@@ -129,7 +129,7 @@ fn run_drawn(body: Body, seeds: &[Seed], count: usize) {
     }
 }
 
-/// Changes, cuts out or puts in a few bytes.
+/// Flips, removes or inserts a few bytes, or truncates the input.
 fn mutate(mut input: Vec<u8>, rng: &mut ChaCha8Rng) -> Vec<u8> {
     for _ in 0..rng.random_range(1..4) {
         let at = rng.random_range(0..=input.len());

@@ -1,4 +1,4 @@
-//! The committed corpus is what the messages of this version make.
+//! Checks that the committed corpus matches the seeds that this version generates.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -6,10 +6,10 @@ use std::{env, fs};
 
 use smalti_fuzz::{TARGETS, Target};
 
-/// Set to write the seeds anew, after a format or a script has changed.
+/// The environment variable that regenerates the seeds after a format or a script has changed.
 const REWRITE: &str = "SMALTI_REWRITE_CORPUS";
 
-/// Seeds are told by their names from what a fuzzer adds beside them.
+/// The file name prefix that distinguishes seeds from the inputs that a fuzzer adds.
 const PREFIX: &str = "seed-";
 
 #[test]
@@ -29,8 +29,9 @@ fn the_committed_seeds_are_those_of_this_version() {
         let committed = read(&folder);
         assert!(
             committed == expected,
-            "{name}: the format of messages has changed; docs/src/upgrades.md says what that takes. Then run \
-             {REWRITE}=1 cargo test -p smalti-fuzz --test corpus, and commit what it writes; it differs in {:?}",
+            "{name}: the message format has changed; see docs/src/upgrades.md for the required \
+             steps. Then run {REWRITE}=1 cargo test -p smalti-fuzz --test corpus and commit the \
+             result. Differing seeds: {:?}",
             differing(&committed, &expected)
         );
     }
@@ -61,7 +62,7 @@ fn read(folder: &Path) -> BTreeMap<String, Vec<u8>> {
 }
 
 fn rewrite(folder: &Path, seeds: &BTreeMap<String, Vec<u8>>) {
-    fs::create_dir_all(folder).expect("the folder can be made");
+    fs::create_dir_all(folder).expect("the folder can be created");
     for (_, path) in seed_files(folder) {
         fs::remove_file(path).expect("a seed can be removed");
     }

@@ -1,7 +1,8 @@
-//! How fast nodes in one process find each other over loopback, and what a node costs.
+//! Benchmarks discovery convergence time and per-node cost, in one process on loopback.
 //!
-//! `cargo bench -p smalti --bench discovery [-- NODES...]` starts networks of 8, 16, 32 and 64 nodes (or of
-//! the sizes given), all of which know one bootstrap peer, and waits until every catalog has all of them.
+//! `cargo bench -p smalti --bench discovery [-- NODES...]` starts networks of the given sizes (by
+//! default 8, 16, 32 and 64 nodes) with one bootstrap peer. It waits until every catalog contains
+//! all nodes.
 
 #[path = "common/process.rs"]
 mod process;
@@ -27,20 +28,21 @@ fn main() {
     };
     println!("nodes  converged  process CPU  memory per node");
     for nodes in sizes {
-        // A process of its own for each size: memory that an allocator keeps is not counted twice.
+        // Use a new process for each size, so that memory retained by the allocator does not
+        // distort the next measurement.
         if std::env::var_os("SMALTI_BENCH_CHILD").is_none() {
-            let program = std::env::current_exe().expect("this program is a file");
+            let program = std::env::current_exe().expect("failed to locate this binary");
             let status = std::process::Command::new(program)
                 .arg(nodes.to_string())
                 .env("SMALTI_BENCH_CHILD", "1")
                 .status()
-                .expect("this program can be started");
+                .expect("failed to start the child process");
             assert!(status.success(), "the run with {nodes} nodes failed");
         } else {
             let runtime = tokio::runtime::Builder::new_multi_thread()
                 .enable_all()
                 .build()
-                .expect("a runtime can be built");
+                .expect("failed to start tokio");
             runtime.block_on(run(nodes));
         }
     }
@@ -59,7 +61,7 @@ async fn run(count: usize) {
     for node in &nodes {
         let mut catalog = node.discovery().catalog_watch();
         let all = catalog.wait_for(|catalog| catalog.peers_count() == count - 1);
-        all.await.expect("the node runs");
+        all.await.expect("the node should be running");
     }
     let converged = started.elapsed();
     let cpu = cpu_seconds() - cpu_before;
@@ -84,10 +86,10 @@ async fn node(bootstrap: Option<&Network>) -> Network {
         .with_discovery(discovery)
         .build_on(Arc::new(QuicRuntime::new()))
         .await
-        .expect("loopback can be listened on")
+        .expect("failed to bind on loopback")
 }
 
-/// CPU time of this process: user and system, in ticks of 10 ms.
+/// Returns the user and system CPU time of this process in seconds, with a resolution of 10 ms.
 fn cpu_seconds() -> f64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let after_name = stat.rsplit(')').next().unwrap_or_default();

@@ -1,10 +1,15 @@
-//! What a call costs: processor time, beside a stream of bare quinn for each request, and beside a connection for each. Then how long calls take where one of eight handlers becomes slow, and
-//! the memory of a node that is flooded with calls. All run on loopback. `cargo bench -p smalti --bench functions [-- calls|slow|flood] [--rounds N]`
+//! Benchmarks RPC on loopback.
+//!
+//! - `calls`: CPU time per call, compared with a raw quinn stream or connection per request.
+//! - `slow`: tail latency when one of eight handlers becomes slow.
+//! - `flood`: memory usage of a node that is flooded with calls.
+//!
+//! `cargo bench -p smalti --bench functions [-- calls|slow|flood] [--rounds N]`
 
 #[path = "common/connected.rs"]
 mod connected;
-#[path = "common/processor.rs"]
-mod processor;
+#[path = "common/cpu.rs"]
+mod cpu;
 
 use std::io::{BufRead as _, BufReader};
 use std::net::Ipv4Addr;
@@ -20,7 +25,7 @@ use smalti::streams::Raw;
 use smalti::{Network, NetworkBuilder, function};
 
 use self::connected::Connected;
-use self::processor::cpu_time;
+use self::cpu::cpu_time;
 
 const CALLS: usize = 100_000;
 const CONNECTIONS: usize = 500;
@@ -33,13 +38,13 @@ function!(Store = fn(Raw) -> u64, "bench.store");
 
 fn main() {
     let (mut mode, mut rounds) = ("all".to_owned(), 3);
-    // Cargo adds --bench.
+    // Cargo adds `--bench`.
     let mut arguments = std::env::args().skip(1).filter(|it| it != "--bench");
     while let Some(argument) = arguments.next() {
         match &*argument {
             "--rounds" => {
                 let count = arguments.next().and_then(|it| it.parse().ok());
-                rounds = count.expect("--rounds takes a number");
+                rounds = count.expect("--rounds requires a number");
             }
             _ => mode = argument,
         }
@@ -48,19 +53,19 @@ fn main() {
         .worker_threads(2)
         .enable_all()
         .build()
-        .expect("tokio starts");
+        .expect("failed to start tokio");
     runtime.block_on(async {
         if mode == SERVES {
             return serve().await;
         }
         if matches!(&*mode, "all" | "calls") {
-            println!("{IN_FLIGHT} in flight, 64 bytes each way: processor time of both ends for each call");
+            println!("{IN_FLIGHT} in flight, 64 bytes each way: CPU time per call, both ends");
             for _ in 0..rounds {
-                let (bare, calls) = (bare().await, calls().await);
+                let (raw, calls) = (raw().await, calls().await);
                 let dialled = a_connection_each().await;
                 println!(
-                    "a stream of quinn {bare:>5.1} us   a call {calls:>5.1} us ({:.2} times)   a connection of quinn {dialled:>6.0} us",
-                    calls / bare
+                    "quinn stream {raw:>5.1} us   call {calls:>5.1} us ({:.2} times)   quinn connection {dialled:>6.0} us",
+                    calls / raw
                 );
             }
         }
@@ -72,13 +77,14 @@ fn main() {
             }
         }
         if matches!(&*mode, "all" | "flood") {
-            println!("{IN_FLIGHT} calls of 64 KiB at a time to a function that serves one a second; another function of the same node meanwhile");
+            println!("{IN_FLIGHT} concurrent 64 KiB calls to a function that serves one per second; \
+                 latency is that of another function on the same node");
             flood().await;
         }
     });
 }
 
-/// Makes so many calls, and gives their processor time in us.
+/// Runs `count` calls and returns the CPU time per call, in microseconds.
 async fn cost<F: Future<Output = ()>>(count: usize, call: impl Fn() -> F) -> f64 {
     let before = cpu_time();
     let calls = stream::iter(0..count).map(|_| call());
@@ -87,27 +93,27 @@ async fn cost<F: Future<Output = ()>>(count: usize, call: impl Fn() -> F) -> f64
     (cpu_time() - before).as_secs_f64() * 1e6 / count as f64
 }
 
-async fn answer(there: quinn::Connection) {
-    while let Ok((mut send, mut recv)) = there.accept_bi().await {
+async fn answer(acceptor: quinn::Connection) {
+    while let Ok((mut send, mut recv)) = acceptor.accept_bi().await {
         tokio::spawn(async move {
-            let request = recv.read_to_end(64).await.expect("it is sent");
-            send.write_all(&request).await.expect("it is wanted");
+            let request = recv.read_to_end(64).await.expect("failed to read the request");
+            send.write_all(&request).await.expect("failed to write the response");
             send.finish().expect("open");
         });
     }
 }
 
-async fn ask(here: &quinn::Connection) {
-    let (mut send, mut recv) = here.open_bi().await.expect("open");
+async fn ask(dialer: &quinn::Connection) {
+    let (mut send, mut recv) = dialer.open_bi().await.expect("open");
     send.write_all(&REQUEST).await.expect("open");
     send.finish().expect("open");
-    assert_eq!(recv.read_to_end(64).await.expect("it answers"), REQUEST);
+    assert_eq!(recv.read_to_end(64).await.expect("the peer should respond"), REQUEST);
 }
 
-async fn bare() -> f64 {
+async fn raw() -> f64 {
     let connected = Connected::new().await;
-    let answering = tokio::spawn(answer(connected.there.clone()));
-    let cost = cost(CALLS, || ask(&connected.here)).await;
+    let answering = tokio::spawn(answer(connected.acceptor.clone()));
+    let cost = cost(CALLS, || ask(&connected.dialer)).await;
     answering.abort();
     cost
 }
@@ -116,8 +122,8 @@ async fn a_connection_each() -> f64 {
     let before = cpu_time();
     for _ in 0..CONNECTIONS {
         let connected = Connected::new().await;
-        let answering = tokio::spawn(answer(connected.there.clone()));
-        ask(&connected.here).await;
+        let answering = tokio::spawn(answer(connected.acceptor.clone()));
+        ask(&connected.dialer).await;
         answering.abort();
     }
     (cpu_time() - before).as_secs_f64() * 1e6 / CONNECTIONS as f64
@@ -129,18 +135,18 @@ fn node() -> NetworkBuilder {
 }
 
 async fn calls() -> f64 {
-    let server = node().build().await.expect("a node starts on loopback");
+    let server = node().build().await.expect("failed to start a node on loopback");
     let handler = Echo::handler(&server)
         .with_max_concurrent(IN_FLIGHT)
         .serve(|request, _| std::future::ready(Ok(request)))
-        .expect("it is served once");
+        .expect("failed to register the handler");
     let caller = node().with_bootstrap(server.local().addr()).build().await;
-    let caller = caller.expect("a node starts on loopback");
+    let caller = caller.expect("failed to start a node on loopback");
     let echo = Echo::caller(&caller).build();
-    echo.available().await.expect("still running");
+    echo.available().await.expect("the node should be running");
     let cost = cost(CALLS, || async {
         let reply = echo.call(Raw::from(REQUEST.to_vec())).await;
-        assert_eq!(reply.expect("it is served").len(), REQUEST.len());
+        assert_eq!(reply.expect("the request failed").len(), REQUEST.len());
     });
     let cost = cost.await;
     drop(handler);
@@ -149,11 +155,11 @@ async fn calls() -> f64 {
     cost
 }
 
-/// The mode of the process that is flooded.
+/// The mode argument of the server process in the `flood` benchmark.
 const SERVES: &str = "serves";
 
 async fn serve() {
-    let server = node().build().await.expect("a node starts on loopback");
+    let server = node().build().await.expect("failed to start a node on loopback");
     let clock = server.clock();
     let store = Store::handler(&server)
         .with_max_concurrent(1)
@@ -170,7 +176,7 @@ async fn serve() {
     drop((store, echo));
 }
 
-/// Ends with whoever has it.
+/// A server process that is killed when dropped.
 struct Server(Child);
 
 impl Drop for Server {
@@ -181,44 +187,44 @@ impl Drop for Server {
 }
 
 impl Server {
-    /// Its resident memory in MiB.
+    /// Returns the server's resident memory, in MiB.
     fn memory(&self) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.0.id()));
-        let status = status.expect("Linux says how a process stands");
+        let status = status.expect("failed to read the process status");
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
         let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
-        kib.expect("it has memory") / 1_024
+        kib.expect("the process status lacks VmRSS") / 1_024
     }
 }
 
 async fn flood() {
-    let program = std::env::current_exe().expect("it runs");
+    let program = std::env::current_exe().expect("failed to locate this binary");
     let child = Command::new(program)
         .arg(SERVES)
         .stdout(Stdio::piped())
         .spawn();
-    let mut server = Server(child.expect("it starts"));
+    let mut server = Server(child.expect("failed to start the server"));
     let mut address = String::new();
-    let said = server.0.stdout.take().expect("it is piped");
+    let said = server.0.stdout.take().expect("the output should be piped");
     BufReader::new(said)
         .read_line(&mut address)
-        .expect("it says where it is");
-    let address = address.trim().parse::<BootstrapPeer>().expect("an address");
+        .expect("failed to read the server's address");
+    let address = address.trim().parse::<BootstrapPeer>().expect("invalid address");
     let caller = node().with_bootstrap(address).build().await;
-    let caller = caller.expect("a node starts on loopback");
+    let caller = caller.expect("failed to start a node on loopback");
     let (echo, store) = (
         Echo::caller(&caller).build(),
         Store::caller(&caller).build(),
     );
     futures_util::future::try_join(echo.available(), store.available())
         .await
-        .expect("still running");
+        .expect("the node should be running");
     let latency = async || {
         let mut times = Vec::new();
         for _ in 0..2_000 {
             let begun = Instant::now();
             let reply = echo.call(Raw::from(REQUEST.to_vec())).await;
-            reply.expect("it is served");
+            reply.expect("the request failed");
             times.push(begun.elapsed());
         }
         times.sort_unstable();
@@ -259,7 +265,7 @@ async fn slow() -> [Duration; 2] {
             .into_iter()
             .collect();
         let builder = node().with_bootstrap(bootstrap);
-        let node = builder.build().await.expect("a node starts on loopback");
+        let node = builder.build().await.expect("failed to start a node on loopback");
         let (clock, delay) = (node.clock(), delay.clone());
         let handler = Work::handler(&node).serve(move |request, _| {
             let delay = match number {
@@ -272,20 +278,20 @@ async fn slow() -> [Duration; 2] {
                 Ok(request)
             }
         });
-        handlers.push(handler.expect("it is served once"));
+        handlers.push(handler.expect("failed to register the handler"));
         nodes.push(node);
     }
     let caller = node().with_bootstrap(nodes[0].local().addr()).build().await;
-    let caller = caller.expect("a node starts on loopback");
+    let caller = caller.expect("failed to start a node on loopback");
     let mut all = caller.discovery().catalog_watch();
     let all_there = all.wait_for(|catalog| catalog.peers_count() >= 8).await;
-    all_there.expect("the node runs");
+    all_there.expect("the node should be running");
     let work = Work::caller(&caller).build();
-    work.available().await.expect("still running");
+    work.available().await.expect("the node should be running");
     let measure = async || {
         let calls = stream::iter(0..20_000).map(async |request| {
             let begun = Instant::now();
-            work.call(request).await.expect("it is served");
+            work.call(request).await.expect("the request failed");
             begun.elapsed()
         });
         let mut times: Vec<Duration> = calls.buffer_unordered(32).collect().await;

@@ -1,9 +1,12 @@
-//! What it costs to serve metrics: processor time for each message of 64 bytes and for each command, of nodes that are asked for their metrics once a second,
-//! beside nodes that serve none, in turn.
+//! Benchmarks the overhead of serving metrics.
+//!
+//! Measures the CPU time per 64-byte message and per command. Runs alternate between nodes that are
+//! scraped once per second and nodes that serve no metrics.
+//!
 //! `cargo bench -p smalti --features prometheus --bench metrics`
 
-#[path = "common/processor.rs"]
-mod processor;
+#[path = "common/cpu.rs"]
+mod cpu;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -15,7 +18,7 @@ use smalti::streams::Raw;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use self::processor::cpu_time;
+use self::cpu::cpu_time;
 
 const PAIRS: usize = 20;
 const MESSAGES: u32 = 2_000_000;
@@ -25,7 +28,7 @@ const MESSAGE_LEN: usize = 64;
 fn main() {
     let mut ratios = (Vec::new(), Vec::new());
     for pair in 0..PAIRS {
-        // Whatever favours the first of two favours each as often.
+        // Alternate the order within pairs to cancel out ordering bias.
         let served_first = pair % 2 == 0;
         let (first, second) = (measure(served_first), measure(!served_first));
         let (with, without) = if served_first {
@@ -45,7 +48,7 @@ fn main() {
     }
     let (messages, commands) = (median(ratios.0), median(ratios.1));
     println!(
-        "median of {PAIRS} pairs: messages {messages:.3}, commands {commands:.3} times the processor time"
+        "median of {PAIRS} pairs: messages {messages:.3}, commands {commands:.3} times the CPU time"
     );
 }
 
@@ -54,13 +57,13 @@ fn median(mut ratios: Vec<f64>) -> f64 {
     ratios[ratios.len() / 2]
 }
 
-/// Processor time of both nodes together for each message, and for each command, in us.
+/// Returns the CPU time of both nodes per message and per command, in microseconds.
 fn measure(are_served: bool) -> (f64, f64) {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build();
-    runtime.expect("tokio starts").block_on(async {
+    runtime.expect("failed to start tokio").block_on(async {
         let from = node(None, are_served).await;
         let to = node(Some(&from), are_served).await;
         let scraping = [&from, &to].map(|node| {
@@ -71,11 +74,11 @@ fn measure(are_served: bool) -> (f64, f64) {
 
         let mut producer = from.streams().produce::<Raw>();
         let mut consumer = to.streams().consume::<Raw>();
-        producer.when().subscribed().await.expect("still running");
+        producer.when().subscribed().await.expect("the node should be running");
         let before = cpu_time();
         let reading = tokio::spawn(async move {
             for _ in 0..MESSAGES {
-                consumer.recv().await.expect("the node runs");
+                consumer.recv().await.expect("the node should be running");
             }
         });
         let message = Raw::from(vec![7; MESSAGE_LEN]);
@@ -83,21 +86,21 @@ fn measure(are_served: bool) -> (f64, f64) {
             producer
                 .feed(message.clone())
                 .await
-                .expect("it has a consumer");
+                .expect("failed to send");
         }
-        producer.flush().await.expect("it has a consumer");
-        reading.await.expect("no panic");
+        producer.flush().await.expect("failed to send");
+        reading.await.expect("the task panicked");
         let of_message = each(cpu_time() - before, MESSAGES);
 
         let groups = [join(&from).await, join(&to).await];
         for group in &groups {
-            group.when().online().await.expect("still running");
+            group.when().online().await.expect("the node should be running");
         }
         let leader = groups.iter().find(|group| group.is_leader());
-        let leader = leader.expect("one of the two leads");
+        let leader = leader.expect("the group should have a leader");
         let before = cpu_time();
         for _ in 0..COMMANDS {
-            leader.execute(()).await.expect("the group runs");
+            leader.execute(()).await.expect("the group should be running");
         }
         let of_command = each(cpu_time() - before, COMMANDS);
         for scraping in scraping.into_iter().flatten() {
@@ -126,22 +129,22 @@ async fn node(bootstrap: Option<&Network>, is_served: bool) -> Network {
     if is_served {
         builder = builder.with_prometheus_addr(loopback());
     }
-    builder.build().await.expect("a node starts on loopback")
+    builder.build().await.expect("failed to start a node on loopback")
 }
 
 async fn join(network: &Network) -> Group {
     let group = network.groups().with_key(GroupKey::from_bytes([3; 32]));
-    group.join().await.expect("the group can be joined")
+    group.join().await.expect("failed to join the group")
 }
 
-/// Asks for metrics once a second, which is 15 times as often as Prometheus does.
+/// Scrapes the metrics once per second, which is 15 times as often as Prometheus does.
 async fn scrape(address: SocketAddr) {
     loop {
-        let mut stream = TcpStream::connect(address).await.expect("it is served");
+        let mut stream = TcpStream::connect(address).await.expect("the request failed");
         let request = b"GET /metrics HTTP/1.1\r\nHost: bench\r\nConnection: close\r\n\r\n";
-        stream.write_all(request).await.expect("it is served");
+        stream.write_all(request).await.expect("the request failed");
         let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await.expect("it is served");
+        stream.read_to_end(&mut answer).await.expect("the request failed");
         assert!(answer.starts_with(b"HTTP/1.1 200"));
         tokio::time::sleep(Duration::from_secs(1)).await;
     }

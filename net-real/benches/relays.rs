@@ -1,8 +1,11 @@
-//! What a relay costs: rate, latency and processor time between two nodes that reach each other through a third one, beside the same two that reach each other straight.
-//! All run in one process, on loopback. `cargo bench -p smalti --bench relays`
+//! Compares the throughput, latency and CPU time of relayed and direct paths.
+//!
+//! All nodes run in one process on loopback.
+//!
+//! `cargo bench -p smalti --bench relays`
 
-#[path = "common/processor.rs"]
-mod processor;
+#[path = "common/cpu.rs"]
+mod cpu;
 #[path = "../tests/basic/router.rs"]
 mod router;
 
@@ -15,29 +18,29 @@ use smalti::network::PeerPath;
 use smalti::streams::Raw;
 use smalti::{Network, NetworkBuilder, backend::QuicRuntime};
 
-use self::processor::cpu_time;
-use self::router::{Lets, Router};
+use self::cpu::cpu_time;
+use self::router::{InboundPolicy, Nat};
 
 const MESSAGE_LEN: usize = 16 << 10;
-/// Ten seconds of what a relay carries for one node.
+/// Ten seconds of traffic at a relay's per-node rate limit.
 const MESSAGES: usize = 40_000_000 / MESSAGE_LEN;
 const ECHOES: usize = 2_000;
 
-/// How the two nodes reach each other.
+/// The kind of path between the two nodes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Way {
-    /// By their addresses.
+    /// A direct path to a known address.
     Dialled,
-    /// Through the relay alone.
+    /// A relayed path.
     Relayed,
-    /// Straight, which they have found by the relay.
+    /// A direct path established by hole punching.
     Found,
 }
 
 fn main() {
     println!(
         "{:>8} {:>8} {:>14} {:>12}",
-        "way", "MB/s", "processor/MB", "there, back"
+        "path", "MB/s", "CPU/MB", "RTT"
     );
     for _ in 0..3 {
         for way in [Way::Dialled, Way::Relayed, Way::Found] {
@@ -45,7 +48,7 @@ fn main() {
                 .worker_threads(2)
                 .enable_all()
                 .build();
-            runtime.expect("tokio starts").block_on(measure(way));
+            runtime.expect("failed to start tokio").block_on(measure(way));
         }
     }
 }
@@ -55,51 +58,51 @@ fn builder() -> NetworkBuilder {
     builder.with_addresses([(Ipv4Addr::LOCALHOST, 0).into()])
 }
 
-/// A node behind a router, unless it is to be dialled.
-async fn node(relay: &Network, lets: Option<Arc<Mutex<Lets>>>) -> Network {
+/// Starts a node, behind a NAT if `policy` is set.
+async fn node(relay: &Network, policy: Option<Arc<Mutex<InboundPolicy>>>) -> Network {
     let relay_at = relay.local().addresses()[0];
-    let runtime = QuicRuntime::new().with_socket(move |inner| match &lets {
-        Some(lets) => Arc::new(Router {
+    let runtime = QuicRuntime::new().with_socket(move |inner| match &policy {
+        Some(policy) => Arc::new(Nat {
             inner,
-            lets: lets.clone(),
+            policy: policy.clone(),
             sent_to: Mutex::default(),
-            straight: Arc::default(),
+            direct_packets: Arc::default(),
             relay: relay_at,
         }),
         None => inner,
     });
     let builder = builder().with_bootstrap(relay.local().addr());
     let node = builder.build_on(Arc::new(runtime)).await;
-    node.expect("a node starts on loopback")
+    node.expect("failed to start a node on loopback")
 }
 
 async fn measure(way: Way) {
     let relay = builder().with_relaying().build().await;
-    let relay = relay.expect("a node starts on loopback");
-    let only = Lets::Only(relay.local().addresses()[0]);
-    let lets = Arc::new(Mutex::new(only));
-    let routers = (way != Way::Dialled).then(|| lets.clone());
+    let relay = relay.expect("failed to start a node on loopback");
+    let only = InboundPolicy::Only(relay.local().addresses()[0]);
+    let policy = Arc::new(Mutex::new(only));
+    let routers = (way != Way::Dialled).then(|| policy.clone());
     let (a, b) = (
         node(&relay, routers.clone()).await,
         node(&relay, routers).await,
     );
     let (mut there, mut at_b) = (a.streams().produce::<Raw>(), b.streams().consume::<Raw>());
-    there.when().subscribed().await.expect("still running");
+    there.when().subscribed().await.expect("the node should be running");
     if way == Way::Found {
-        *lets.lock().expect("nobody panics") = Lets::Answers;
+        *policy.lock().expect("the lock is poisoned") = InboundPolicy::Replies;
         while !matches!(a.path_to(b.local().id()), Some(PeerPath::Direct(_))) {
             there
                 .send(Raw::from(vec![7; 64]))
                 .await
-                .expect("it has a consumer");
-            at_b.recv().await.expect("the node runs");
+                .expect("failed to send");
+            at_b.recv().await.expect("the node should be running");
         }
     }
 
     let (started, before) = (Instant::now(), cpu_time());
     let reading = tokio::spawn(async move {
         for _ in 0..MESSAGES {
-            at_b.recv().await.expect("the node runs");
+            at_b.recv().await.expect("the node should be running");
         }
         at_b
     });
@@ -108,25 +111,25 @@ async fn measure(way: Way) {
         there
             .feed(message.clone())
             .await
-            .expect("it has a consumer");
+            .expect("failed to send");
     }
-    there.flush().await.expect("it has a consumer");
-    let mut at_b = reading.await.expect("no panic");
+    there.flush().await.expect("failed to send");
+    let mut at_b = reading.await.expect("the task panicked");
     let (elapsed, used) = (started.elapsed(), cpu_time() - before);
     let megabytes = (MESSAGES * MESSAGE_LEN) as f64 / 1e6;
 
     let (mut back, mut at_a) = (b.streams().produce::<u32>(), a.streams().consume::<u32>());
-    back.when().subscribed().await.expect("still running");
+    back.when().subscribed().await.expect("the node should be running");
     let mut times = Vec::with_capacity(ECHOES);
     for number in 0..ECHOES as u32 {
         let asked = Instant::now();
         there
             .send(Raw::from(vec![7; 64]))
             .await
-            .expect("it has a consumer");
-        at_b.recv().await.expect("the node runs");
-        back.send(number).await.expect("it has a consumer");
-        at_a.recv().await.expect("the node runs");
+            .expect("failed to send");
+        at_b.recv().await.expect("the node should be running");
+        back.send(number).await.expect("failed to send");
+        at_a.recv().await.expect("the node should be running");
         times.push(asked.elapsed());
     }
     times.sort_unstable();
@@ -135,7 +138,7 @@ async fn measure(way: Way) {
         match way {
             Way::Dialled => "dialled",
             Way::Relayed => "relayed",
-            Way::Found => "found",
+            Way::Found => "punched",
         },
         megabytes / elapsed.as_secs_f64(),
         used.as_secs_f64() * 1e3 / megabytes,

@@ -1,7 +1,9 @@
-//! What durability costs: a sync of a plain file beside a commit of the store, and how many commands one
-//! commit makes durable. `cargo bench -p smalti --bench storage [-- DIRECTORY]`
+//! Compares a commit of the store with a sync of a plain file, and measures durable commands per
+//! second.
 //!
-//! The directory decides what is measured: by default it lies in the build's target directory.
+//! `cargo bench -p smalti --bench storage [-- DIRECTORY]`
+//!
+//! The directory selects the disk to measure. The default is in Cargo's target directory.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Seek, SeekFrom, Write as _};
@@ -22,12 +24,12 @@ const IN_FLIGHT: usize = 1_024;
 const COMMAND: [u8; 64] = [7; 64];
 
 fn main() {
-    // Cargo adds an argument of its own.
+    // Cargo adds `--bench`.
     let given = std::env::args().skip(1).find(|arg| !arg.starts_with('-'));
     let tmp = || Path::new(env!("CARGO_TARGET_TMPDIR")).join("bench-storage");
     let directory = given.map_or_else(tmp, PathBuf::from);
     let scratch = directory.join(format!("smalti-{}", std::process::id()));
-    fs::create_dir_all(&scratch).expect("the directory can be made");
+    fs::create_dir_all(&scratch).expect("failed to create the directory");
     println!("in {}: median and 99th percentile", scratch.display());
     for round in 1..=ROUNDS {
         println!("round {round}");
@@ -37,7 +39,7 @@ fn main() {
         });
         let mut in_place = make(&scratch.join("in-place"), 1 << 20);
         report("4 KiB in place, synced", 0, || {
-            in_place.seek(SeekFrom::Start(0)).expect("it is a file");
+            in_place.seek(SeekFrom::Start(0)).expect("failed to seek");
             append(&mut in_place, 4_096);
         });
         let mut large = make(&scratch.join("large"), 0);
@@ -52,14 +54,14 @@ fn main() {
             let mut store = Store::open(&scratch.join("store"), groups);
             report(name, groups * commands, || store.commit(commands));
             drop(store);
-            fs::remove_dir_all(scratch.join("store")).expect("it was made");
+            fs::remove_dir_all(scratch.join("store")).expect("failed to remove the directory");
         }
         recover(&scratch.join("store"));
     }
-    fs::remove_dir_all(&scratch).expect("it was made");
+    fs::remove_dir_all(&scratch).expect("failed to remove the directory");
 }
 
-/// Runs `call` so many times, and says how long one takes, and how many commands that makes in a second.
+/// Runs `call` `SYNCS` times, and prints its latency and the resulting commands per second.
 fn report(name: &str, commands: usize, mut call: impl FnMut()) {
     let mut times: Vec<Duration> = (0..SYNCS)
         .map(|_| {
@@ -84,18 +86,18 @@ fn report(name: &str, commands: usize, mut call: impl FnMut()) {
 fn make(path: &Path, len: usize) -> File {
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true);
-    let mut file = options.open(path).expect("the file can be made");
-    file.write_all(&vec![1; len]).expect("the disk has room");
-    file.sync_all().expect("the disk is sound");
+    let mut file = options.open(path).expect("failed to create the file");
+    file.write_all(&vec![1; len]).expect("failed to write");
+    file.sync_all().expect("disk I/O failed");
     file
 }
 
 fn append(file: &mut File, len: usize) {
-    file.write_all(&vec![2; len]).expect("the disk has room");
-    file.sync_data().expect("the disk is sound");
+    file.write_all(&vec![2; len]).expect("failed to write");
+    file.sync_data().expect("disk I/O failed");
 }
 
-/// The store, and where the log of its groups ends.
+/// A store and the last log index of its groups.
 struct Store {
     store: RedbStorage,
     groups: Vec<GroupId>,
@@ -104,17 +106,17 @@ struct Store {
 
 impl Store {
     fn open(directory: &Path, groups: usize) -> Self {
-        let disk = OsDisk::open(directory).expect("nobody else has it");
+        let disk = OsDisk::open(directory).expect("failed to open the directory");
         let store = RedbStorage::open(Arc::new(disk), None, || SecretKey::from("bench"));
         let name = |group: usize| GroupId::from(format!("group {group}"));
         Self {
-            store: store.expect("the disk is sound"),
+            store: store.expect("disk I/O failed"),
             groups: (0..groups).map(name).collect(),
             last: Index::ZERO,
         }
     }
 
-    /// One entry of so many commands for each group, and a sync.
+    /// Appends one entry of `commands` commands to each group, and syncs.
     fn commit(&mut self, commands: usize) {
         self.last = self.last.next();
         for group in &self.groups {
@@ -136,9 +138,9 @@ impl Store {
                 entries: vec![entry],
                 ..Write::default()
             };
-            self.store.write(group, write).expect("it fits");
+            self.store.write(group, write).expect("failed to write");
         }
-        self.store.sync().expect("the disk is sound");
+        self.store.sync().expect("disk I/O failed");
     }
 }
 
@@ -152,7 +154,7 @@ const HARD_STATE: HardState = HardState {
     seals: [None; 4],
 };
 
-/// How long it takes to open and read a store of 64 MiB, closed and not.
+/// Measures how long it takes to reopen and read a store of 64 MiB.
 fn recover(directory: &Path) {
     let mut store = Store::open(directory, 1);
     for _ in 0..1_000 {
@@ -163,14 +165,14 @@ fn recover(directory: &Path) {
     let start = Instant::now();
     let mut store = Store::open(directory, 1);
     let opened = start.elapsed();
-    let found = store.store.load(&group).expect("it is sound");
+    let found = store.store.load(&group).expect("failed to load the group");
     let entries = found.map_or(0, |found| found.entries.len());
-    let len = fs::metadata(directory.join("node.store")).expect("it is there");
+    let len = fs::metadata(directory.join("node.store")).expect("the store file should exist");
     println!(
         "  open {opened:?}, then read {entries} entries {:?}; a file of {} MiB",
         start.elapsed() - opened,
         len.len() >> 20
     );
     drop(store);
-    fs::remove_dir_all(directory).expect("it was made");
+    fs::remove_dir_all(directory).expect("failed to remove the directory");
 }

@@ -1,5 +1,7 @@
-//! What the transport costs: throughput of one stream beside bare quinn under the same settings, and memory of
-//! endpoints and of idle connections. `cargo bench -p smalti --bench transport [throughput|memory]`
+//! Benchmarks the transport: the throughput of one stream compared with raw quinn under the same
+//! settings, and the memory usage of endpoints and idle connections.
+//!
+//! `cargo bench -p smalti --bench transport [throughput|memory]`
 
 #[path = "common/process.rs"]
 mod process;
@@ -26,8 +28,8 @@ fn main() {
     let mode = std::env::args().nth(1).unwrap_or_default();
     if mode != "memory" {
         for round in 1..=3 {
-            for bare in [false, true] {
-                throughput(round, bare);
+            for raw in [false, true] {
+                throughput(round, raw);
             }
         }
     }
@@ -44,20 +46,21 @@ fn bind(name: &str) -> (SecretKey, Arc<QuicEndpoint>) {
         protocols: vec![PROTOCOL],
     };
     let endpoint = QuicRuntime::new().bind_quic(config);
-    (secret_key, endpoint.expect("loopback has a free port"))
+    (secret_key, endpoint.expect("failed to bind on loopback"))
 }
 
-/// One stream, 64 KiB frames, each end on a runtime of its own.
-fn throughput(round: usize, bare: bool) {
+/// Measures the throughput of one stream with 64 KiB frames. Both ends share a runtime with two
+/// threads.
+fn throughput(round: usize, raw: bool) {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()
-        .expect("tokio starts");
+        .expect("failed to start tokio");
     let elapsed = runtime.block_on(async {
         let ((_, a), (key, b)) = (bind("a"), bind("b"));
         let address = b.addresses()[0];
-        if bare {
+        if raw {
             let reader = tokio::spawn(async move {
                 let quinn = b.quinn().expect("open");
                 let connection = quinn.accept().await.expect("open").await.expect("dialled");
@@ -72,7 +75,7 @@ fn throughput(round: usize, bare: bool) {
             let connecting = a
                 .connect_quinn(key.peer_id(), address, PROTOCOL)
                 .expect("address");
-            let connection = connecting.await.expect("it answers");
+            let connection = connecting.await.expect("the peer should respond");
             let (mut send, _recv) = connection.open_bi().await.expect("open");
             let frame = Bytes::from(vec![7; FRAME_LEN]);
             let started = Instant::now();
@@ -80,7 +83,7 @@ fn throughput(round: usize, bare: bool) {
                 send.write_chunk(frame.clone()).await.expect("open");
             }
             send.finish().expect("open");
-            reader.await.expect("no panic");
+            reader.await.expect("the task panicked");
             started.elapsed()
         } else {
             let reader = tokio::spawn(async move {
@@ -99,7 +102,7 @@ fn throughput(round: usize, bare: bool) {
                 assert_eq!(received, FRAMES * FRAME_LEN);
             });
             let connection = a.dial(Some(key.peer_id()), vec![address], PROTOCOL).await;
-            let connection = connection.expect("it answers");
+            let connection = connection.expect("the peer should respond");
             let (mut send, _recv) = connection.open().await.expect("open");
             let frame = Bytes::from(vec![7; FRAME_LEN]);
             let started = Instant::now();
@@ -112,23 +115,23 @@ fn throughput(round: usize, bare: bool) {
                 }
             }
             send.finish();
-            reader.await.expect("no panic");
+            reader.await.expect("the task panicked");
             started.elapsed()
         }
     });
     let rate = FRAMES as f64 / elapsed.as_secs_f64();
-    let name = if bare { "bare quinn" } else { "transport " };
+    let name = if raw { "raw quinn " } else { "transport " };
     let megabytes = rate * FRAME_LEN as f64 / 1e6;
     println!("round {round}  {name}  64 KiB frames: {rate:>8.0}/s  {megabytes:>6.0} MB/s");
 }
 
-/// 64 endpoints, then every pair connected, then all idle.
+/// Measures the memory of 64 endpoints when unconnected, fully meshed, and then idle.
 fn memory() {
     const NODES: usize = 64;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .expect("tokio starts");
+        .expect("failed to start tokio");
     runtime.block_on(async {
         let before = resident();
         let nodes: Vec<_> = (0..NODES).map(|n| bind(&n.to_string())).collect();
@@ -139,19 +142,19 @@ fn memory() {
                 let dial = dialer.dial(Some(key.peer_id()), acceptor.addresses(), PROTOCOL);
                 let (dialled, accepted) =
                     futures_util::future::join(dial, Endpoint::accept(&**acceptor)).await;
-                held.push(dialled.expect("it answers"));
+                held.push(dialled.expect("the peer should respond"));
                 held.push(accepted.expect("open"));
             }
         }
         let connected = resident();
-        // Some state of the handshake goes only after a while.
+        // Some handshake state is freed only after a delay.
         tokio::time::sleep(Duration::from_secs(4)).await;
         let idle = resident();
         let pairs = held.len() as f64 / 2.0;
         assert!(held.iter().all(|connection| connection.close_reason().is_none()));
         println!(
-            "memory: {:.0} KiB an endpoint; {:.1} KiB an idle connection, both ends ({:.1} at first); \
-             {NODES} nodes, fully meshed: {:.0} KiB a node",
+            "memory: {:.0} KiB per endpoint; {:.1} KiB per idle connection, both ends ({:.1} \
+             initially); {NODES} nodes, fully meshed: {:.0} KiB per node",
             (bound - before) / NODES as f64,
             (idle - bound) / pairs,
             (connected - bound) / pairs,

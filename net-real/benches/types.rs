@@ -1,23 +1,25 @@
-//! What a message of a stream and a command of a group cost in processor time, where all nodes have the same types, and where one has types of
-//! another version.
+//! Benchmarks schema evolution: the CPU time per stream message and per group command, with
+//! identical types on all nodes and with a different type version on one node.
+//!
 //! `cargo bench -p smalti --bench types [short|long|command|execute] [equal|different]`
 
-#[path = "common/processor.rs"]
-mod processor;
+#[path = "common/cpu.rs"]
+mod cpu;
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use futures_util::SinkExt;
-use processor::cpu_time;
+use cpu::cpu_time;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use smalti::groups::{ApplyContext, Group, GroupKey, Serialized, StateMachine};
 use smalti::*;
 
-/// `command` is one of a thousand that are executed together, `execute` one that is awaited before the next.
+/// The workloads. `command` executes batches of a thousand, and `execute` awaits each command
+/// before submitting the next.
 const WHATS: [&str; 4] = ["short", "long", "command", "execute"];
-/// The texts by which messages have 64 bytes and 1 KiB.
+/// The string lengths that give messages of 64 bytes and 1 KiB.
 const SHORT: usize = 51;
 const LONG: usize = 1_010;
 
@@ -57,7 +59,7 @@ mod new {
     }
 }
 
-/// Adds up commands of either version.
+/// A state machine that sums commands of either version.
 struct Sum<C> {
     sum: u64,
     amount: fn(C) -> u64,
@@ -94,7 +96,7 @@ fn main() {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .expect("tokio starts");
+        .expect("failed to start tokio");
     for what in WHATS.into_iter().filter(|it| is_asked(&asked, it, &WHATS)) {
         for types in TYPES.into_iter().filter(|it| is_asked(&asked, it, &TYPES)) {
             let cost = runtime.block_on(async {
@@ -112,7 +114,7 @@ fn main() {
     }
 }
 
-/// Whether one of several is asked for: by name, or since none of them is.
+/// Returns whether the arguments name `what`, or name none of the choices in `of`.
 fn is_asked(asked: &[String], what: &str, of: &[&str]) -> bool {
     let names_any = asked.iter().any(|it| of.contains(&it.as_str()));
     !names_any || asked.iter().any(|it| it == what)
@@ -125,10 +127,10 @@ async fn node(bootstrap: Option<&Network>) -> Network {
     if let Some(other) = bootstrap {
         builder = builder.with_bootstrap([other.local().addr()]);
     }
-    builder.build().await.expect("loopback has a free port")
+    builder.build().await.expect("failed to bind on loopback")
 }
 
-/// What a message costs that one node sends as the old type, and another one receives as a `Received`.
+/// Returns the CPU time per message that is sent as the old type and decoded as `Received`.
 async fn messages<Received: Datum>(what: &str) -> Duration {
     let (len, count) = match what {
         "short" => (SHORT, 1_500_000),
@@ -141,19 +143,19 @@ async fn messages<Received: Datum>(what: &str) -> Duration {
         .producer::<old::Order>()
         .with_stream_id("orders")
         .build()
-        .expect("it is new");
+        .expect("failed to create the handle");
     let mut consumer = to
         .streams()
         .consumer::<Received>()
         .with_stream_id("orders")
         .build()
-        .expect("it is new");
-    producer.when().subscribed().await.expect("still running");
+        .expect("failed to create the handle");
+    producer.when().subscribed().await.expect("the node should be running");
     let text = "x".repeat(len);
     let before = cpu_time();
     let receiving = tokio::spawn(async move {
         for _ in 0..count {
-            consumer.recv().await.expect("the node runs");
+            consumer.recv().await.expect("the node should be running");
         }
     });
     for number in 0..count {
@@ -163,10 +165,10 @@ async fn messages<Received: Datum>(what: &str) -> Duration {
             price,
             text,
         };
-        producer.feed(order).await.expect("it has a consumer");
+        producer.feed(order).await.expect("failed to send");
     }
-    producer.flush().await.expect("it has a consumer");
-    receiving.await.expect("nothing is lost");
+    producer.flush().await.expect("failed to send");
+    receiving.await.expect("the consumer failed");
     let cost = cpu_time() - before;
     to.shutdown().await;
     from.shutdown().await;
@@ -186,48 +188,49 @@ async fn join<C: Serialize + DeserializeOwned + Send + Sync + 'static>(
         .with_state_machine(Sum { sum: 0, amount })
         .join()
         .await
-        .expect("it is new");
+        .expect("failed to create the handle");
     (network, group)
 }
 
 async fn old_member(bootstrap: Network) -> Joined {
     let (network, group) = join(Some(&bootstrap), |add: old::Add| add.amount).await;
-    group.when().online().await.expect("still running");
+    group.when().online().await.expect("the node should be running");
     (network, Box::new(group))
 }
 
 async fn new_member(bootstrap: Network) -> Joined {
     let (network, group) = join(Some(&bootstrap), |add: new::Add| add.amount).await;
-    group.when().online().await.expect("still running");
+    group.when().online().await.expect("the node should be running");
     (network, Box::new(group))
 }
 
-/// What each of `count` commands costs in a group of three, one of which comes from `third`, where so many are executed at once.
+/// Returns the CPU time per command in a group of three, for `count` commands in batches of
+/// `batch_len`. `third` starts the third member.
 async fn commands<F: Future<Output = Joined>>(
     third: impl FnOnce(Network) -> F,
     count: u32,
-    at_once: u32,
+    batch_len: u32,
 ) -> Duration {
     let (first, group) = join(None, |add: old::Add| add.amount).await;
     let second = old_member(first.clone()).await;
     let third = third(first.clone()).await;
-    // Until all three have voted on something.
+    // Commit one command before measuring.
     group
         .execute(old::Add {
             account: 0,
             amount: 0,
         })
         .await
-        .expect("a majority is up");
+        .expect("a quorum should be available");
     let before = cpu_time();
-    for _ in 0..count / at_once {
+    for _ in 0..count / batch_len {
         let add = |account| old::Add { account, amount: 7 };
-        if at_once == 1 {
-            group.execute(add(1)).await.expect("a majority is up");
+        if batch_len == 1 {
+            group.execute(add(1)).await.expect("a quorum should be available");
             continue;
         }
-        for executed in group.execute_many((0..at_once).map(add)).await {
-            executed.expect("a majority is up");
+        for executed in group.execute_many((0..batch_len).map(add)).await {
+            executed.expect("a quorum should be available");
         }
     }
     let cost = cpu_time() - before;

@@ -1,7 +1,9 @@
-//! Finds nodes anywhere by `BitTorrent`'s public directory, the Mainline DHT (BEP 5), in which it keeps signed entries that change (BEP 44).
+//! Global peer discovery using `BitTorrent`'s Mainline DHT (BEP 5) and its signed mutable items
+//! (BEP 44).
 //!
-//! The nodes of a network share 16 entries, each with the latest nodes that have written to it. A node reads all, and writes to one. What is read is a hint of whom to
-//! dial: a peer proves its key, and the network's secret, as always.
+//! The nodes of a network share 16 DHT items, called slots. Each slot lists the nodes that wrote to
+//! it most recently. A node reads all slots and writes to one. A listing is only a hint about an
+//! address to dial. The peer must still prove its key and the network secret.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,51 +26,53 @@ use tokio::task::AbortHandle;
 
 use crate::quic_runtime::random_bytes;
 
-/// The entries that the nodes of a network share.
+/// The number of DHT items that the nodes of a network share.
 const SLOTS: u8 = 16;
 
-/// Nodes in one entry.
+/// The maximum number of nodes in one slot.
 const LISTED_MAX: usize = 8;
 
-/// Addresses of one node.
+/// The maximum number of addresses listed for one node.
 const ADDRESSES_MAX: usize = 4;
 
-/// The longest entry, in bytes (BEP 44).
+/// The maximum size of a DHT item, in bytes (BEP 44).
 const ENTRY_LEN_MAX: usize = 1_000;
 
-/// A node that has not written for so long is not dialled: entries live for two hours.
+/// The age, in seconds, after which a listing is ignored. DHT items expire after two hours.
 const FORGOTTEN_AFTER: u64 = 2 * 60 * 60;
 
-/// How often a node writes.
+/// The interval at which a node republishes its listing.
 const WRITE_INTERVAL: Duration = Duration::from_secs(30 * 60);
-/// The time until it tries again.
+/// The delay before a failed bootstrap or write is retried.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// How often a node reads, for a minute after its start, and then.
+/// The read interval during the first minute after startup. `READ_INTERVAL` applies afterwards.
 const READ_AT_FIRST: Duration = Duration::from_secs(2);
 const READ_INTERVAL: Duration = Duration::from_secs(5 * 60);
 const AT_FIRST: Duration = Duration::from_secs(60);
 
-/// Two nodes that start together see each other after so long: one has written after 3 s, and the other reads for 2 s every 4 s.
+/// The time within which two nodes that start together discover each other. One node has published
+/// after 3 s, and the other performs a 2 s read every 4 s.
 const SEEN_WITHIN: Duration = Duration::from_secs(8);
 
-/// What an entry says of a node.
+/// A node's record in a slot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Listed {
     peer: PeerId,
     addresses: Vec<SocketAddr>,
-    /// When it has written, in seconds since 1970.
+    /// The time of publication, in seconds since the Unix epoch.
     at: u64,
 }
 
-/// The search of one node.
+/// A handle to the DHT discovery task of one node.
 pub(crate) struct Directory {
     found: mpsc::UnboundedReceiver<PeerAddr>,
     task: AbortHandle,
 }
 
 impl Directory {
-    /// Searches by these nodes of the directory, or by those that everybody knows.
+    /// Starts discovery, joining the DHT through the nodes in `by`, or through the default
+    /// bootstrap nodes if `by` is `None`.
     pub(crate) fn start(
         tokio: &Handle,
         by: Option<Vec<String>>,
@@ -90,12 +94,12 @@ impl Directory {
     }
 }
 
-/// Joins the directory, as soon as any of its nodes answers.
+/// Joins the DHT, retrying until one of its nodes responds.
 async fn join(by: Option<Vec<String>>) -> io::Result<AsyncDht> {
     let mut has_warned = false;
     loop {
         let by = by.clone();
-        // It resolves names, once.
+        // `start` blocks while it resolves host names, which it does only once.
         let started = tokio::task::spawn_blocking(move || start(by.as_deref())).await;
         let dht = started.map_err(io::Error::other).flatten()?.as_async();
         if dht.bootstrapped().await {
@@ -111,7 +115,7 @@ async fn join(by: Option<Vec<String>>) -> io::Result<AsyncDht> {
 fn start(by: Option<&[String]>) -> io::Result<Dht> {
     let mut builder = Dht::builder();
     if let Some(by) = by {
-        // Tests keep to this machine.
+        // Tests must not send traffic beyond the loopback interface.
         if by.iter().all(|node| node.starts_with("127.")) {
             builder.bind_address(Ipv4Addr::LOCALHOST);
         }
@@ -141,7 +145,7 @@ impl Drop for Directory {
     }
 }
 
-/// Reads and writes for as long as anybody listens.
+/// Reads and republishes the slots until the receiver of `found` is dropped.
 async fn search(
     dht: &AsyncDht,
     writer: &Writer,
@@ -168,19 +172,21 @@ async fn search(
                 written_at = Some(Instant::now());
             }
             Some(Err(error)) => {
-                tracing::debug!(error, "the node is not in the public directory yet");
+                tracing::debug!(error, "failed to publish this node in the DHT");
                 next_write = Instant::now() + RETRY;
             }
             None => {}
         }
         let listed: Vec<Listed> = read.into_iter().flat_map(|(listed, _)| listed).collect();
-        // Another node may have written at the same moment, and nobody has noticed.
+        // A concurrent write by another node may have overwritten this node's listing without an
+        // error.
         let is_there = listed.iter().any(|it| it.peer == presence.peer);
         if !is_there && written_at.is_some_and(|at| at.elapsed() > RETRY) {
             next_write = Instant::now();
         }
         for listed in listed {
-            // Also where it has only written again: it may not have been there when it was dialled.
+            // A republished listing also counts as new, because the peer may have been down when it
+            // was last dialled.
             let is_new = seen.get(&listed.peer) != Some(&listed);
             if listed.peer == presence.peer || !is_new {
                 continue;
@@ -201,11 +207,11 @@ async fn search(
     }
 }
 
-/// Enters the node into the directory, beside those that are there.
+/// Adds this node's listing to its slot, preserving the other listings.
 async fn enter(dht: &AsyncDht, writer: &Writer, presence: &Presence) -> Result<(), String> {
     let seen = dht.info().await.public_address();
     let port = presence.addresses.first().map_or(0, SocketAddr::port);
-    // The router or cloud may lead the port to the node, if anybody has told it to.
+    // The public address is reachable if the NAT or cloud firewall forwards the port.
     let mut addresses: Vec<SocketAddr> = seen
         .iter()
         .map(|seen| SocketAddr::new(IpAddr::V4(*seen.ip()), port))
@@ -230,7 +236,7 @@ fn now() -> u64 {
     since.unwrap_or_default().as_secs()
 }
 
-/// Reads and writes the entries of one network.
+/// Reads and writes the encrypted slots of one network.
 struct Writer {
     signing: SigningKey,
     sealing: LessSafeKey,
@@ -241,11 +247,12 @@ impl Writer {
         let sealing = UnboundKey::new(&CHACHA20_POLY1305, &keys.sealing);
         Self {
             signing: SigningKey::from_bytes(&keys.signing),
-            sealing: LessSafeKey::new(sealing.expect("32 bytes are a key")),
+            sealing: LessSafeKey::new(sealing.expect("the key has 32 bytes")),
         }
     }
 
-    /// The nodes in an entry, the latest first, and its number; nothing where there is none.
+    /// Returns the unexpired listings of a slot, newest first, and the item's sequence number.
+    /// Returns no listings and `None` if the item does not exist.
     async fn read(&self, dht: &AsyncDht, slot: u8) -> (Vec<Listed>, Option<i64>) {
         let key = self.signing.verifying_key().to_bytes();
         let Some(item) = dht.get_mutable_most_recent(&key, Some(&[slot])).await else {
@@ -257,7 +264,7 @@ impl Writer {
         (listed, Some(item.seq()))
     }
 
-    /// Writes an entry, unless another node has written it since.
+    /// Writes a slot using compare-and-swap on the sequence number `before`.
     async fn write(
         &self,
         dht: &AsyncDht,
@@ -292,7 +299,7 @@ impl Writer {
         Ok([&nonce[..], &sealed].concat())
     }
 
-    /// `None`: it is none of this network's.
+    /// Decrypts a slot. Returns `None` if the value does not belong to this network.
     fn open(&self, value: &[u8]) -> Option<Vec<Listed>> {
         let (nonce, sealed) = value.split_at_checked(NONCE_LEN)?;
         let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;

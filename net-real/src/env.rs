@@ -3,6 +3,7 @@
 //! [`FromEnv`] adds `from_env` to [`NetworkBuilder`]. It reads the same variables as `smalti node`,
 //! so an application and the CLI can share one deployment manifest.
 //!
+//! # Examples
 //! ```no_run
 //! use smalti::NetworkBuilder;
 //! use smalti::env::FromEnv;
@@ -11,6 +12,8 @@
 //! let network = NetworkBuilder::from_env()?.build().await?;
 //! # Ok(()) }
 //! ```
+//!
+//! # Variables
 //!
 //! | Variable | Value |
 //! | --- | --- |
@@ -30,6 +33,11 @@
 //! Each variable calls the corresponding setter, and `false` is equivalent to an unset variable.
 //! Setters that are called afterwards take precedence over the variables, and the variables take
 //! precedence over a [`Config`](crate::network::Config).
+//!
+//! # Guarantees
+//!
+//! An empty or invalid variable is an error and never falls back to a default. Error messages never
+//! contain a secret.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -53,6 +61,17 @@ pub trait FromEnv: Sized {
     /// # Errors
     /// Fails if `SMALTI_NETWORK` is not set, if a variable is empty or invalid, if a secret file
     /// cannot be read, or if a secret is set both directly and as a file.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use smalti::NetworkBuilder;
+    /// use smalti::env::FromEnv;
+    ///
+    /// # async fn example() -> Result<(), smalti::Error> {
+    /// // The name overrides `SMALTI_NAME`.
+    /// let network = NetworkBuilder::from_env()?.with_name("worker-1").build().await?;
+    /// # Ok(()) }
+    /// ```
     fn from_env() -> Result<Self, EnvError> {
         Self::from_vars(std::env::vars_os())
     }

@@ -81,7 +81,7 @@ pub async fn serve(
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(error) => {
-                tracing::debug!(%error, "an HTTP connection was not accepted");
+                tracing::debug!(%error, "failed to accept an HTTP connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             }
@@ -108,7 +108,7 @@ async fn serve_connection(stream: TcpStream, answer: impl Fn(Target<'_>) -> Answ
                 host: authority.as_ref().map(Authority::host),
                 path: request.uri().path(),
             }),
-            _ => Answer::plain(StatusCode::METHOD_NOT_ALLOWED, "only GET is answered"),
+            _ => Answer::plain(StatusCode::METHOD_NOT_ALLOWED, "only GET and HEAD are supported"),
         };
         std::future::ready(Ok::<_, Infallible>(response(answered)))
     });

@@ -1,35 +1,106 @@
 //! Embeddable clusters: gossip discovery, typed pub/sub, RPC, Raft groups and replicated
 //! collections.
 //!
-//! ```no_run
-//! use smalti::Network;
+//! Smalti provides inside your processes what you would otherwise run etcd and NATS for. Each
+//! process starts a node, represented by a [`Network`]. Nodes with the same network id discover
+//! each other by gossip and communicate over QUIC. There is no broker or coordination server to
+//! operate.
 //!
-//! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), smalti::Error> {
-//! let network = Network::new("my-app").await?;
-//! println!("join me through {}", network.local().addr());
-//! network.shutdown().await;
-//! # Ok(()) }
+//! Smalti is designed for clusters of up to a few hundred Rust processes that you operate yourself.
+//! Nodes run on tokio. The `smalti-sim` crate runs the same application in a deterministic
+//! simulation with partitions, crashes and disk faults.
+//!
+//! # Examples
+//!
+//! This example starts two nodes, sends a message from one to the other, and writes to a replicated
+//! map.
+//!
+//! ```no_run
+//! use futures_util::SinkExt;
+//! use serde::{Deserialize, Serialize};
+//! use smalti::collections::Map;
+//! use smalti::prelude::*;
+//!
+//! #[derive(Debug, Serialize, Deserialize)]
+//! struct Order {
+//!     item: String,
+//!     count: u32,
+//! }
+//!
+//! collection!(Prices = Map<String, u64>, "shop.prices");
+//!
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     // Only nodes that know the secret can join. Generate it with `smalti secret`.
+//!     let secret = std::env::var("SMALTI_NETWORK_SECRET")?;
+//!     let builder = Network::builder("tea-trade").with_network_secret(secret);
+//!     let shop = builder.clone().build().await?;
+//!     let customer = builder.with_bootstrap(shop.local().addr()).build().await?;
+//!
+//!     // Pub/sub: the message type identifies the stream.
+//!     let mut incoming = shop.streams().consume::<Order>();
+//!     let mut orders = customer.streams().produce::<Order>();
+//!     orders.when().subscribed().await?;
+//!     orders.send(Order { item: "sencha".into(), count: 2 }).await?;
+//!     println!("{:?}", incoming.recv().await);
+//!
+//!     // Replicated state: one node writes, and the other performs a linearizable read.
+//!     let writer = Prices::online_writer(&shop).await?;
+//!     writer.insert("sencha".to_owned(), 310).await?;
+//!     let reader = Prices::online_reader(&customer).await?;
+//!     println!("{:?}", reader.strong().await?.get("sencha"));
+//!
+//!     customer.shutdown().await;
+//!     shop.shutdown().await;
+//!     Ok(())
+//! }
 //! ```
 //!
-//! # Overview
+//! # Module guide
 //!
 //! | Task | Start with |
 //! | --- | --- |
-//! | Start a node | [`Network::new`], [`Network::builder`] |
+//! | Start a node | [`Network::new`], [`Network::builder`], [`network`] |
+//! | Configure a node from environment variables | [`env`](mod@env) |
 //! | List the other nodes and their tags | [`Network::discovery`], [`discovery`] |
 //! | Publish and subscribe | [`Network::streams`], [`streams`], [`stream!`] |
 //! | Call other nodes (RPC) or dispatch jobs | [`function!`], [`functions`] |
 //! | Replicate a map, set, list, queue or value | [`collections`], [`collection!`] |
-//! | Authorize peers | [`tickets`] |
 //! | Take locks or elect a leader | [`leases`] |
 //! | Replicate your own state machine with Raft | [`Network::groups`], [`groups`] |
+//! | Authorize peers | [`tickets`] |
 //! | Handle errors | [`Error`] |
 //! | Export metrics and health checks | [`Network::metrics`], [`monitoring`] |
 //! | Use timers that a simulation controls | [`Network::clock`] |
+//! | Tune the QUIC transport | [`backend`] |
 //! | Run a node without an application | [`standalone`], or the command `smalti node` |
 //!
-//! The [`prelude`] imports the common traits and macros. The `smalti-sim` crate runs the same
-//! application in a deterministic simulation.
+//! The [`prelude`] imports the common traits and macros. The `smalti` command is in the package
+//! `smalti-cli`.
+//!
+//! # Guarantees
+//!
+//! The documentation of each module has the details.
+//!
+//! - **Pub/sub is ordered and at-most-once.** Each connected consumer receives a producer's
+//!   messages once and in order. Messages that a node has buffered when it crashes are lost, and a
+//!   consumer that misses messages learns how many.
+//! - **Writes to groups and collections are linearizable.** A write that returns `Ok` is stored on
+//!   a majority of the voters and is applied exactly once. It is not lost while a majority of the
+//!   voters retain their memory or, with durable storage, their disks.
+//! - **Reads are linearizable or local.** A [`Consistency::Strong`] read observes every write that
+//!   was acknowledged before the call. A [`Consistency::Weak`] read uses the local replica and may
+//!   be stale.
+//! - **The majority stays available.** During a partition, the side with a majority of a group's
+//!   voters continues to commit writes. The minority cannot commit, and reports that it has lost
+//!   quorum.
+//! - **Connections are encrypted and authenticated** with TLS 1.3. A node's [`PeerId`] is its
+//!   public key.
+//!
+//! A network without a [secret](NetworkBuilder::with_network_secret) is open to any host that knows
+//! or guesses its name. Smalti tolerates crashes, partitions and malformed messages, but it trusts
+//! its members and is not Byzantine fault tolerant. Every member of a group holds the whole
+//! replicated state in memory.
 //!
 //! # Cargo features
 //!
@@ -45,8 +116,6 @@
 //! If a node is configured to use the DHT or the metrics server and the feature is disabled,
 //! [`NetworkBuilder::build`] returns an error that names the feature. Without `mdns`, a node that
 //! would have used local discovery logs a warning and starts.
-//!
-//! The `smalti` command is in the package `smalti-cli`.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 

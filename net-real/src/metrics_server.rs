@@ -8,12 +8,11 @@ use tokio::net::TcpListener;
 
 use crate::http::{self, Answer, StatusCode};
 
-/// Listens at `address`.
 pub(crate) async fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::bind(address).await
 }
 
-/// Answers clients for as long as it is polled.
+/// Serves requests until the future is dropped.
 pub(crate) async fn serve(listener: TcpListener, metrics: Metrics) {
     http::serve(listener, move |target| answer(target.path, &metrics)).await;
 }
@@ -32,7 +31,7 @@ fn answer(path: &str, metrics: &Metrics) -> Answer {
         },
         _ => Answer::plain(
             StatusCode::NOT_FOUND,
-            "there are /metrics, /livez and /readyz",
+            "not found; the endpoints are /metrics, /livez and /readyz",
         ),
     }
 }

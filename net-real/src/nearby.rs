@@ -1,7 +1,9 @@
-//! Finds nodes in the local network by multicast DNS (RFC 6762), as a service of DNS-SD (RFC 6763).
+//! Local peer discovery using multicast DNS (RFC 6762) and DNS-SD (RFC 6763).
 //!
-//! Each node is an instance of `_smalti._udp.local.`, with two texts: `p`, its id, and `n`, a digest of its network, so that only those who know the network know
-//! which it is. Whatever is read here is a hint of whom to dial: a peer proves its key, and the network's secret, as always.
+//! Each node is an instance of `_smalti._udp.local.` with two TXT properties. `p` is the node's id.
+//! `n` is a digest of the network id, so only hosts that already know the network can recognize it.
+//! A record is only a hint about an address to dial. The peer must still prove its key and the
+//! network secret.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -13,34 +15,35 @@ use smalti_base::time::Duration;
 use smalti_core::discovery::PeerAddr;
 use smalti_core::runtime::{BoxFuture, LocalDiscovery, Presence};
 
-/// Nodes that start together see each other after some tens of milliseconds, and after a second where the first packet is lost.
+/// The time within which nodes that start together discover each other. Discovery takes tens of
+/// milliseconds, or one second if the first packet is lost.
 const SEEN_WITHIN: Duration = Duration::from_secs(1);
 
 const SERVICE: &str = "_smalti._udp.local.";
-/// The text that tells networks apart.
+/// The key of the TXT property that identifies the network.
 const NETWORK: &str = "n";
-/// The text with the node's id.
+/// The key of the TXT property that contains the node's id.
 const PEER: &str = "p";
 
-/// The search of one node. It has a thread of its own, which ends with it.
+/// The mDNS discovery of one node. Owns a daemon thread, which stops when this value is dropped.
 pub(crate) struct Mdns {
     daemon: ServiceDaemon,
     events: Receiver<ServiceEvent>,
     network: String,
     local: PeerId,
-    /// The node's own entry.
+    /// The full name of this node's service instance.
     instance: String,
 }
 
 impl Mdns {
-    /// Shows `presence` in the networks of its addresses, and searches there.
+    /// Advertises `presence` and starts browsing on the interfaces of its addresses.
     pub(crate) fn start(presence: &Presence) -> io::Result<Self> {
         let port = presence.addresses.first().map_or(0, SocketAddr::port);
         let addresses: Vec<IpAddr> = presence.addresses.iter().map(SocketAddr::ip).collect();
-        // One that does not know the network's name cannot tell which it is.
+        // The digest hides the network from hosts that do not know its name.
         let network = presence.network.derive("multicast DNS").to_string();
         let peer = presence.peer.to_string();
-        // A label of a name has 63 characters at most.
+        // A DNS label has at most 63 characters.
         let name = &peer[..32];
         let texts = [(NETWORK, network.as_str()), (PEER, peer.as_str())];
         let host = format!("{name}.local.");
@@ -52,10 +55,11 @@ impl Mdns {
         let service = ServiceInfo::new(SERVICE, name, &host, shown, port, &texts[..]);
         let mut service = service.map_err(io::Error::other)?;
         if presence.is_everywhere {
-            // Interfaces come and go.
+            // Interfaces may be added or removed later.
             service = service.enable_addr_auto();
         }
-        // Nobody else has this key, so nobody else has the name: there is no need to ask for 0.75 s whether it is taken.
+        // The name is derived from a unique key, so the 0.75 s probe for name conflicts is
+        // unnecessary.
         service.set_requires_probe(false);
         let instance = service.get_fullname().to_owned();
 
@@ -78,20 +82,21 @@ impl Mdns {
                 daemon,
             }),
             Err(error) => {
-                // It has a thread, which would go on.
+                // The daemon's thread would otherwise keep running.
                 let _ = daemon.shutdown();
                 Err(io::Error::other(error))
             }
         }
     }
 
-    /// The node behind an entry, where that is another one of this network.
+    /// Returns the address in `service` if it describes another node of this network.
     fn read(&self, service: &ResolvedService) -> Option<PeerAddr> {
         if service.get_property_val_str(NETWORK) != Some(&self.network) {
             return None;
         }
         let peer: PeerId = service.get_property_val_str(PEER)?.parse().ok()?;
-        // A link-local address of IPv6 says nothing without its interface, which is another one here.
+        // An IPv6 link-local address is unusable without a scope, and the peer's scope does not
+        // apply on this host.
         let is_whole = |ip: &IpAddr| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
         let addresses: BTreeSet<IpAddr> = service
             .get_addresses()
@@ -116,7 +121,7 @@ impl LocalDiscovery for Mdns {
                     return found;
                 }
             }
-            // The thread has ended before its time.
+            // The daemon's thread has exited unexpectedly.
             std::future::pending().await
         })
     }
@@ -128,7 +133,8 @@ impl LocalDiscovery for Mdns {
 
 impl Drop for Mdns {
     fn drop(&mut self) {
-        // In this order, and without waiting. Others forget an entry that is not taken back after two minutes.
+        // Unregister before shutting down, and wait for neither. If the record is not withdrawn, it
+        // expires on other hosts after two minutes.
         let _ = self.daemon.unregister(&self.instance);
         let _ = self.daemon.shutdown();
     }

@@ -1,4 +1,5 @@
-//! The runtime of production: QUIC, the machine's clocks and randomness, and tokio's tasks.
+//! The production runtime, which uses QUIC, tokio, and the operating system's clocks and
+//! randomness.
 
 use std::future::Future;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -39,22 +40,36 @@ use crate::storage::{OsDisk, open_directory};
 use crate::transport::interfaces::interface_addresses;
 use crate::transport::{EndpointParts, QuicEndpoint, Tuning, socket};
 
-/// Runs a node on this machine: over QUIC, on a tokio runtime of either kind, with its data directory in the
-/// file system.
+/// The production backend, which uses QUIC for networking and the file system for storage.
 ///
-/// Each node has its own, because a node's clock starts with it.
+/// Both current-thread and multi-thread tokio runtimes are supported. Create one `QuicRuntime` per
+/// node, because the node's monotonic clock starts when the runtime is created.
+///
+/// # Examples
+/// ```no_run
+/// use std::sync::Arc;
+///
+/// use smalti::Network;
+/// use smalti::backend::QuicRuntime;
+///
+/// # async fn example(handle: tokio::runtime::Handle) -> Result<(), smalti::Error> {
+/// // Runs the node's tasks on another tokio runtime.
+/// let runtime = Arc::new(QuicRuntime::on(handle));
+/// let network = Network::builder("my-app").build_on(runtime).await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug)]
 pub struct QuicRuntime {
     tokio: Handle,
     started: tokio::time::Instant,
     tuning: Tuning,
     between: Between,
-    /// The nodes of the public directory to begin with, where not those that everybody knows.
+    /// The DHT bootstrap nodes, or `None` for the default ones.
     #[cfg(feature = "dht")]
     dht_nodes: Option<Vec<String>>,
 }
 
-/// Puts something between a node and its socket.
+/// A function that wraps a node's UDP socket.
 #[derive(Clone)]
 struct Between(Arc<dyn Fn(AnySocket) -> AnySocket + Send + Sync>);
 
@@ -67,17 +82,17 @@ impl fmt::Debug for Between {
 }
 
 impl QuicRuntime {
-    /// A runtime on the tokio runtime that the caller runs on.
+    /// Creates a backend on the current tokio runtime.
     ///
     /// # Panics
-    /// Outside of a tokio runtime.
+    /// Panics if called outside a tokio runtime.
     #[must_use]
     #[expect(clippy::new_without_default, reason = "it can panic")]
     pub fn new() -> Self {
         Self::on(Handle::current())
     }
 
-    /// A runtime on the tokio runtime of `tokio`, whose time and I/O drivers must be enabled.
+    /// Creates a backend on the given tokio runtime, whose time and I/O drivers must be enabled.
     #[must_use]
     pub fn on(tokio: Handle) -> Self {
         Self {
@@ -90,7 +105,9 @@ impl QuicRuntime {
         }
     }
 
-    /// The same with something between each node that is started from now on and its socket, such as the router that a test makes up.
+    /// Sets a function that wraps the UDP socket of each endpoint that is bound afterwards.
+    ///
+    /// Tests can use this to simulate a NAT, for example.
     #[must_use]
     pub fn with_socket(
         self,
@@ -100,13 +117,16 @@ impl QuicRuntime {
         Self { between, ..self }
     }
 
-    /// The same with other limits and timeouts for the endpoints that it binds from now on.
+    /// Sets the limits and timeouts of the endpoints that are bound afterwards.
     #[must_use]
     pub fn with_tuning(self, tuning: Tuning) -> Self {
         Self { tuning, ..self }
     }
 
-    /// The same with another directory in the place of `BitTorrent`'s, reached by these nodes (`IP:PORT`), for [`with_dht`](smalti_core::NetworkBuilder::with_dht). For tests.
+    /// Sets the DHT bootstrap nodes (`IP:PORT`) for
+    /// [`with_dht`](smalti_core::NetworkBuilder::with_dht).
+    ///
+    /// This lets tests use a private DHT instead of `BitTorrent`'s.
     #[cfg(feature = "dht")]
     #[must_use]
     pub fn with_dht_nodes(self, nodes: impl IntoIterator<Item = String>) -> Self {
@@ -114,10 +134,11 @@ impl QuicRuntime {
         Self { dht_nodes, ..self }
     }
 
-    /// Binds an endpoint, as [`Transport::bind`] does, and gives it with its own type.
+    /// Binds an endpoint like [`Transport::bind`], but returns the concrete type.
     ///
     /// # Errors
-    /// [`BindError`] where no address can be bound.
+    /// Returns [`BindError::Address`] if none of the addresses can be bound, or
+    /// [`BindError::Configuration`] if the endpoint cannot be configured.
     pub fn bind_quic(&self, config: EndpointConfig) -> Result<Arc<QuicEndpoint>, BindError> {
         let socket = self.bind_socket(config.addresses)?;
         let runtime = Arc::new(QuinnRuntime(self.tokio.clone()));
@@ -134,12 +155,12 @@ impl QuicRuntime {
         QuicEndpoint::new(parts, &config.secret_key, config.protocols)
     }
 
-    /// The first of `addresses` that can be bound; all interfaces where none is given.
+    /// Binds the first available address in `addresses`, or all interfaces if the list is empty.
     fn bind_socket(&self, addresses: Vec<SocketAddr>) -> Result<UdpSocket, BindError> {
         let addresses = if addresses.is_empty() {
             vec![
                 SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),
-                // Machines without IPv6 exist.
+                // A fallback for hosts without IPv6.
                 SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
             ]
         } else {
@@ -190,7 +211,8 @@ impl Transport for QuicRuntime {
     }
 
     fn resolve(&self, host: HostAddr) -> BoxFuture<'_, io::Result<Vec<SocketAddr>>> {
-        // On the node's own tokio runtime, whatever polls: it needs a thread for the system's resolver, which blocks.
+        // The system resolver blocks a thread, so the lookup runs on the node's tokio runtime
+        // regardless of which executor polls this future.
         let resolving = self.tokio.spawn(async move {
             let found = tokio::net::lookup_host((host.name(), host.port())).await?;
             Ok(found.collect())
@@ -284,7 +306,8 @@ impl Clock for QuicRuntime {
 
 impl Entropy for QuicRuntime {
     /// # Panics
-    /// Where the operating system gives no randomness: nothing secure can go on then.
+    /// Panics if the operating system's random number generator fails, because the node cannot
+    /// continue securely.
     fn seed(&self, _label: &str) -> [u8; 32] {
         random_bytes()
     }
@@ -326,7 +349,7 @@ impl Stores for QuicRuntime {
             opening.await.unwrap_or_else(|| {
                 Err(StorageError::Disk {
                     doing: "opening the store",
-                    cause: "the code that opens it has panicked".to_owned(),
+                    cause: "the task that opens the store panicked".to_owned(),
                 })
             })
         })
@@ -335,8 +358,10 @@ impl Stores for QuicRuntime {
 
 type Run = Box<dyn FnOnce() + Send>;
 
-/// Gives `run` to `spawn`. Where no thread can be had tokio panics, and keeps what it was given: then `run` is dropped, so that
-/// those who wait for it learn that it never comes to its end.
+/// Passes `run` to `spawn`, and returns whether spawning succeeded.
+///
+/// If no thread can be created, tokio panics but retains the closure. In that case `run` is
+/// dropped, so that its waiters learn that it will never complete.
 fn hand_over(run: Run, spawn: impl FnOnce(Run)) -> bool {
     let slot = Arc::new(Mutex::new(Some(run)));
     let take = |slot: &Mutex<Option<Run>>| slot.lock().ignore_poison().take();
@@ -363,20 +388,22 @@ fn open_store(
     open_directory(&disk, network, given, fresh)
 }
 
-/// 32 bytes from the operating system.
+/// Returns 32 bytes from the operating system's random number generator.
 pub(crate) fn random_bytes() -> [u8; 32] {
     let mut bytes = [0; 32];
     ring::rand::SystemRandom::new()
         .fill(&mut bytes)
-        .expect("the operating system has randomness");
+        .expect("the operating system provides randomness");
     bytes
 }
 
-/// ring's cryptography, reduced to what two nodes of ours use with each other. AES goes first, which
-/// processors compute; where one does not, ChaCha20 is offered.
+/// Returns ring's crypto provider, restricted to the algorithms that nodes use.
+///
+/// AES is preferred because most CPUs accelerate it. ChaCha20 is offered for those that do not.
 #[allow(
     deprecated,
-    reason = "later versions of rustls advise against it, since it lacks key exchanges that withstand quantum computers; ours is given"
+    reason = "later rustls versions deprecate this provider because it lacks post-quantum key \
+         exchange; the key exchange is set explicitly here"
 )]
 pub(crate) fn crypto_provider() -> CryptoProvider {
     CryptoProvider {
@@ -390,7 +417,8 @@ pub(crate) fn crypto_provider() -> CryptoProvider {
     }
 }
 
-/// Quinn's runtime on a given tokio runtime, so that a node may also be used from threads outside of it.
+/// A quinn runtime bound to a tokio handle, so that a node can also be used from threads outside
+/// that tokio runtime.
 #[derive(Debug)]
 struct QuinnRuntime(Handle);
 
@@ -422,7 +450,7 @@ mod tests {
     fn work_for_which_there_is_no_thread_is_dropped_and_not_done_later() {
         let (held, mut kept) = (Arc::new(()), None);
         let work = held.clone();
-        let run = Box::new(move || panic!("{work:?} is done after all"));
+        let run = Box::new(move || panic!("{work:?} ran although spawning failed"));
         let is_spawned = hand_over(run, |run| {
             kept = Some(run);
             panic!("no thread");

@@ -1,32 +1,51 @@
-//! A node without an application, for other nodes to join through: what `smalti node` runs.
+//! Runs a node without an application, typically as a bootstrap peer for other nodes.
+//!
+//! The command `smalti node` is built on this module. On Ctrl-C or SIGTERM, the node leaves the
+//! network gracefully, so its peers do not have to wait for a timeout.
+//!
+//! # Examples
+//! ```no_run
+//! # async fn example(network: smalti::Network) -> std::io::Result<()> {
+//! smalti::standalone::run(&network).await?;
+//! # Ok(()) }
+//! ```
 
 use std::io;
 
 use smalti_core::network::Network;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Runs a node until Ctrl-C or SIGTERM, and then has it leave the network; a second signal ends it at once.
+/// Waits for Ctrl-C or SIGTERM, and then shuts the node down gracefully.
 ///
-/// It catches the signals from this call on, before the future is polled. Call it before you tell others that the node runs: an earlier signal ends the
-/// process, and other nodes then count it for as long as a silent peer.
+/// A second signal completes the future immediately. The future also completes if the node is shut
+/// down by other means.
 ///
+/// The signal handlers are installed by this call, before the future is polled. Call it before you
+/// announce that the node is running. An earlier signal would kill the process, and the other nodes
+/// would list it until their failure detection times out.
+///
+/// # Errors
+/// Fails if the signal handlers cannot be installed. The node is not shut down in that case.
+///
+/// # Panics
+/// Panics if called outside a tokio runtime.
+///
+/// # Cancel safety
+/// Dropping the future before a signal arrives does not shut the node down. The default signal
+/// handlers are not restored.
+///
+/// # Examples
 /// ```no_run
 /// use smalti::{Network, standalone};
 ///
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 /// let network = Network::new("my-app").await?;
 /// let running = standalone::run(&network);
-/// // What other nodes take for their bootstrap peer.
+/// // Other nodes use this address as their bootstrap peer.
 /// println!("{}", network.local().addr());
 /// running.await?;
 /// # Ok(()) }
 /// ```
-///
-/// # Errors
-/// Where signals cannot be waited for.
-///
-/// # Panics
-/// Outside of a tokio runtime.
 pub fn run(network: &Network) -> impl Future<Output = io::Result<()>> {
     let signals = Signals::new();
     async move {
@@ -50,7 +69,7 @@ async fn stopped(network: &Network) {
     while events.recv().await.is_some() {}
 }
 
-/// Ctrl-C and SIGTERM.
+/// Listeners for Ctrl-C and SIGTERM.
 struct Signals {
     interrupt: Signal,
     terminate: Signal,
@@ -64,7 +83,7 @@ impl Signals {
         })
     }
 
-    /// The next of either.
+    /// Waits for either signal.
     async fn next(&mut self) {
         smalti_core::select! {
             _ = self.interrupt.recv() => (),

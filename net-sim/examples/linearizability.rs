@@ -1,4 +1,6 @@
-//! How fast histories are checked: `cargo run --release -p smalti-sim --example linearizability`.
+//! Benchmarks the linearizability checker.
+//!
+//! Run with `cargo run --release -p smalti-sim --example linearizability`.
 
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
@@ -11,26 +13,26 @@ use smalti_sim::time::SimTime;
 
 type Registers = History<KeyedOp<u32, RegisterOp<u64>>, RegisterOutput<u64>>;
 
-/// A history of so many clients, each of which calls one operation after the other on registers that exist.
+/// The parameters of a generated history, in which each client calls register operations
+/// sequentially.
 #[derive(Clone, Copy)]
 struct Workload {
     operations: u64,
     clients: u32,
     keys: u32,
-    /// How many of a hundred operations do not return. Half of them take effect.
+    /// The percentage of operations that never return. Half of them take effect.
     unknown_percent: u32,
-    /// Whether the last read gives a value that was overwritten.
+    /// Whether one read near the end of the history returns an overwritten value.
     is_stale: bool,
 }
 
-/// An operation that a client calls.
 struct Call {
     client: ClientId,
     op: KeyedOp<u32, RegisterOp<u64>>,
     called: u64,
-    /// Nothing where its outcome is unknown.
+    /// The return time, or `None` if the outcome is unknown.
     returned: Option<u64>,
-    /// When it takes effect, if it does.
+    /// The time at which the operation takes effect, if it does.
     effect: u64,
 }
 
@@ -66,7 +68,7 @@ impl Workload {
                 effect,
             });
             if is_unknown {
-                // Nobody waits for it any longer: its client begins anew under another name.
+                // The client abandons the operation and continues under a new ID.
                 client.id = ClientId(client.id.0 + self.clients);
             }
         }
@@ -78,7 +80,7 @@ impl Workload {
         let op = match rng.random_range(0..10) {
             0..5 => RegisterOp::Read,
             5..9 => RegisterOp::Write(number + 1),
-            // What was written of late, so that some swaps succeed.
+            // Expect a recently written value, so that some swaps succeed.
             _ => RegisterOp::CompareAndSwap(
                 number.saturating_sub(rng.random_range(0..9)),
                 number + 1,
@@ -88,7 +90,7 @@ impl Workload {
         KeyedOp { key, op }
     }
 
-    /// Carries out `calls`, which are in the order of their effects.
+    /// Executes `calls`, which must be sorted by the time of their effect.
     fn run(self, calls: Vec<Call>, rng: &mut ChaCha8Rng) -> Registers {
         let mut history = History::new();
         let mut values = vec![vec![0]; self.keys as usize];

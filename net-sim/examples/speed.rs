@@ -1,4 +1,10 @@
-//! How fast the simulator is: `cargo run --release -p smalti-sim --example speed --features full -- [bare|discovery|group|warm-start]`.
+//! Benchmarks the simulator.
+//!
+//! ```text
+//! cargo run --release -p smalti-sim --example speed --features full -- [BENCHMARK]
+//! ```
+//!
+//! `BENCHMARK` is `bare`, `discovery`, `group` or `warm-start`. By default, all of them run.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -14,7 +20,7 @@ use smalti_sim::time::SimTime;
 use smalti_sim::trace::digest;
 use smalti_sim::{NodeIndex, Simulation};
 
-/// Sends back what it hears, and has a deadline that each message moves away.
+/// A state machine that replies to every message. Each input also postpones its deadline.
 struct Echo {
     peer: NodeIndex,
     output: Option<Do>,
@@ -125,7 +131,7 @@ fn main() {
     }
 }
 
-/// Five nodes that share a map, to which one of them writes ten times a second.
+/// Benchmarks five nodes that share a map. One node writes ten times per second.
 fn group(how: &str, configure: Configure) {
     const ID: StoreId = unique_id!("map of the benchmark");
     let simulation = (0..5).fold(
@@ -148,7 +154,8 @@ fn group(how: &str, configure: Configure) {
     measure(&format!("5 hosts with a map{how}"), &configure(simulation));
 }
 
-/// Three nodes write once to a durable map that has had 10,000 writes: in each run anew, and from a warm start.
+/// Benchmarks one write to a durable map on three nodes after 10,000 earlier writes, both from
+/// scratch and from a warm start.
 fn warm_start() {
     const ID: StoreId = unique_id!("durable map of the benchmark");
     let writing = |simulation: Simulation, keys: Range<u32>| {
@@ -169,7 +176,7 @@ fn warm_start() {
                     while map.len() < keys.end as usize {
                         smalti_sim::sleep(Duration::from_millis(100)).await;
                     }
-                    // The others may still need this writer.
+                    // The other nodes may still need this writer.
                     smalti_sim::sleep(Duration::from_secs(1)).await;
                     Ok(())
                 }
@@ -180,12 +187,12 @@ fn warm_start() {
             .duration(Duration::from_secs(1_000))
     };
     let filled = writing(Simulation::new(0), 0..10_000).run_to_warm_start();
-    let filled = filled.expect("nothing goes wrong");
+    let filled = filled.expect("the simulation should succeed");
     let anew = writing(Simulation::new(1), 0..10_001);
     let warm = writing(Simulation::from_warm_start(&filled, 1), 10_000..10_001);
     for (how, simulation) in [("anew", anew), ("from a warm start", warm)] {
         let begin = real_time();
-        simulation.run().expect("nothing goes wrong");
+        simulation.run().expect("the simulation should succeed");
         println!(
             "a write after 10,000 others, {how}: {:.1?}",
             real_time() - begin
@@ -193,7 +200,7 @@ fn warm_start() {
     }
 }
 
-/// Nodes that find each other and then have nothing to do but to stay in touch.
+/// Benchmarks nodes that discover each other and then stay idle.
 fn cluster(how: &str, configure: Configure) {
     for hosts in [2, 4, 8, 10, 16] {
         let simulation = (0..hosts).fold(
@@ -220,17 +227,17 @@ fn cluster(how: &str, configure: Configure) {
 
 fn measure(what: &str, simulation: &Simulation) {
     let begin = real_time();
-    let report = simulation.run().expect("nothing goes wrong");
+    let report = simulation.run().expect("the simulation should succeed");
     let taken = (real_time() - begin).as_nanos().max(1);
     println!(
-        "{what}: {} simulated seconds for each real one, {} events, hash {:016x}",
+        "{what}: {} simulated seconds per real second, {} events, hash {:016x}",
         u128::from(report.time.as_nanos()) / taken,
         report.events,
         report.trace_hash
     );
 }
 
-/// Trivial machines on links.
+/// Benchmarks the sans-IO event loop with trivial state machines.
 fn bare() {
     for nodes in [3, 5, 100, 1_000] {
         let mut world = EventLoop::new(
@@ -252,7 +259,8 @@ fn bare() {
         let taken = (real_time() - begin).as_nanos();
         let per_second = u128::from(world.trace().events()) * 1_000_000_000 / taken;
         println!(
-            "{nodes} nodes: {per_second} events/s, {} simulated seconds for each real one, hash {:016x}",
+            "{nodes} nodes: {per_second} events/s, {} simulated seconds per real second, hash \
+             {:016x}",
             u128::from(until.as_nanos()) / taken,
             world.trace().hash()
         );

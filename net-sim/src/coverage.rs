@@ -1,15 +1,16 @@
-//! States that matter and are seldom reached.
+//! Coverage points, which record that a run reached an important but rare state.
 
 use std::collections::BTreeMap;
 
 use crate::cluster::CurrentRun;
 
-/// Takes note that a run has come to a state that matters and is seldom reached: that a transfer met a failover, say.
+/// Records that the current run has reached a coverage point, such as a failover during a transfer.
 ///
 /// [`check`](crate::check()) and campaigns report the [coverage
 /// points](crate::Simulation::coverage_points) that no seed has reached, because those states are
 /// untested. Outside a simulation, this function does nothing.
 ///
+/// # Examples
 /// ```
 /// # let was_retried = true;
 /// if was_retried {
@@ -22,48 +23,59 @@ pub fn reached(state: &'static str) {
     }
 }
 
-/// How often states were reached that matter and are seldom reached.
+/// A counter for each coverage point.
+///
+/// # Examples
+/// ```
+/// use smalti_sim::Coverage;
+///
+/// let mut coverage = Coverage::default();
+/// coverage.expect("failover");
+/// coverage.reach("retry");
+/// assert_eq!(coverage.count("retry"), 1);
+/// assert_eq!(coverage.unreached().collect::<Vec<_>>(), ["failover"]);
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Coverage(BTreeMap<&'static str, u64>);
 
 impl Coverage {
-    /// Takes note that `state` matters, whether or not it is reached.
+    /// Declares `state` as a coverage point without counting it as reached.
     pub fn expect(&mut self, state: &'static str) {
         self.0.entry(state).or_default();
     }
 
-    /// Takes note that `state` was reached.
+    /// Records that `state` was reached once.
     pub fn reach(&mut self, state: &'static str) {
         self.reach_times(state, 1);
     }
 
-    /// Takes note that `state` was reached so many times.
+    /// Records that `state` was reached `times` times.
     pub fn reach_times(&mut self, state: &'static str, times: u64) {
         if times > 0 {
             *self.0.entry(state).or_default() += times;
         }
     }
 
-    /// How often `state` was reached.
+    /// Returns the number of times that `state` was reached.
     #[must_use]
     pub fn count(&self, state: &str) -> u64 {
         self.0.get(state).copied().unwrap_or_default()
     }
 
-    /// Adds what another run has reached.
+    /// Adds the coverage points and counts of `other`.
     pub fn add(&mut self, other: &Self) {
         for (state, times) in &other.0 {
             *self.0.entry(state).or_default() += times;
         }
     }
 
-    /// The states reached, in the order of their names, and how often.
+    /// Returns the reached coverage points and their counts, sorted by name.
     pub fn iter(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let all = self.0.iter().map(|(state, times)| (*state, *times));
         all.filter(|(_, times)| *times > 0)
     }
 
-    /// The states that were [expected](Self::expect) and not reached.
+    /// Returns the coverage points that were [declared](Self::expect) but not reached.
     pub fn unreached(&self) -> impl Iterator<Item = &'static str> {
         let all = self.0.iter();
         all.filter(|(_, times)| **times == 0)

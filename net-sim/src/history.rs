@@ -1,9 +1,10 @@
-//! What clients did and saw, for checkers to judge afterwards.
+//! Histories of client operations, which are checked after a run.
 //!
-//! A [`History`] records operations: which client called what and when, and what came of it. Some
-//! operations have an outcome that nobody knows, because the reply was lost, the client gave up or the run
-//! ended; they are recorded as such and never guessed.
+//! A [`History`] records the client, the call time and the outcome of each operation. The outcome
+//! is unknown if the reply was lost, the client timed out or the run ended. A history records such
+//! an outcome as unknown and never guesses it.
 //!
+//! # Examples
 //! ```
 //! use smalti_sim::history::{ClientId, History};
 //! use smalti_sim::time::SimTime;
@@ -16,15 +17,18 @@
 //! assert_eq!(history.operations().count(), 2);
 //! ```
 //!
-//! Times are those of the run ([`SimTime`]), not of a node's drifting clock. Events of different clients may
-//! be recorded in any order, since simulated hosts run one after the other; those of one client are recorded
-//! as they happen. Tasks that share a history keep it behind a mutex.
+//! # Ordering
+//!
+//! Timestamps are simulated time ([`SimTime`]), which is unaffected by the clock drift of a node.
+//! Events of different clients may be recorded in any order, because simulated hosts run one after
+//! the other. The events of one client must be recorded in the order in which they happen. Use a
+//! mutex to share a history between tasks.
 
 use std::fmt;
 
 use crate::time::SimTime;
 
-/// The client that calls an operation. It may have several outstanding.
+/// The identifier of a client. A client may have several outstanding operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClientId(pub u32);
 
@@ -34,11 +38,11 @@ impl fmt::Display for ClientId {
     }
 }
 
-/// An operation of the [`History`] that gave this id.
+/// The identifier of an operation, which is valid only in the [`History`] that returned it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId(usize);
 
-/// One call and what came of it.
+/// A call and its outcome.
 #[derive(Clone, Debug)]
 pub struct Operation<Op, Output> {
     client: ClientId,
@@ -47,7 +51,7 @@ pub struct Operation<Op, Output> {
     end: End<Output>,
 }
 
-/// A time, and the place among all that was recorded.
+/// A timestamp with a sequence number that breaks ties.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Moment {
     time: SimTime,
@@ -56,34 +60,34 @@ struct Moment {
 
 #[derive(Clone, Debug)]
 enum End<Output> {
-    /// Nothing has been heard of it, which is as good as `Unknown`.
+    /// No outcome has been recorded. Checkers treat this like `Unknown`.
     Outstanding,
     Returned(Output, Moment),
     Unknown,
-    /// It did not take effect and never will.
+    /// The operation did not take effect and never will.
     Failed,
 }
 
 impl<Op, Output> Operation<Op, Output> {
-    /// The client that called it.
+    /// Returns the client that called the operation.
     #[must_use]
     pub const fn client(&self) -> ClientId {
         self.client
     }
 
-    /// What was called.
+    /// Returns the operation that was called.
     #[must_use]
     pub const fn op(&self) -> &Op {
         &self.op
     }
 
-    /// When it was called.
+    /// Returns the time of the call.
     #[must_use]
     pub const fn called(&self) -> SimTime {
         self.called.time
     }
 
-    /// What it returned; nothing where its outcome is unknown.
+    /// Returns the output, or `None` if the outcome is unknown.
     #[must_use]
     pub const fn output(&self) -> Option<&Output> {
         match &self.end {
@@ -92,7 +96,7 @@ impl<Op, Output> Operation<Op, Output> {
         }
     }
 
-    /// When it returned; nothing where its outcome is unknown.
+    /// Returns the time at which the operation returned, or `None` if the outcome is unknown.
     #[must_use]
     pub const fn returned(&self) -> Option<SimTime> {
         match &self.end {
@@ -101,9 +105,10 @@ impl<Op, Output> Operation<Op, Output> {
         }
     }
 
-    /// Whether it was over before `other` began: it returned at an earlier time than `other` was called; or at
-    /// the same time, by the same client, and recorded before it. At one and the same time, what different
-    /// clients do is concurrent, whatever the order in which it was recorded.
+    /// Returns whether this operation returned before `other` was called.
+    ///
+    /// If the two timestamps are equal, the operations of one client are ordered as they were
+    /// recorded, and the operations of different clients are concurrent.
     #[must_use]
     pub fn precedes(&self, other: &Self) -> bool {
         let End::Returned(_, returned) = &self.end else {
@@ -116,7 +121,7 @@ impl<Op, Output> Operation<Op, Output> {
         }
     }
 
-    /// What orders operations by when they returned.
+    /// Returns a key that sorts operations by their return.
     pub(crate) fn return_order(&self) -> Option<(SimTime, u64)> {
         match &self.end {
             End::Returned(_, moment) => Some((moment.time, moment.count)),
@@ -124,17 +129,17 @@ impl<Op, Output> Operation<Op, Output> {
         }
     }
 
-    /// What orders operations by when they were called.
+    /// Returns a key that sorts operations by their call.
     pub(crate) const fn call_order(&self) -> (SimTime, u64) {
         (self.called.time, self.called.count)
     }
 }
 
-/// The operations of a run.
+/// The client operations of a run. See the [module](self) for an example.
 #[derive(Clone, Debug)]
 pub struct History<Op, Output> {
     operations: Vec<Operation<Op, Output>>,
-    /// Calls and returns so far.
+    /// The number of calls and returns so far.
     events: u64,
 }
 
@@ -145,7 +150,7 @@ impl<Op, Output> Default for History<Op, Output> {
 }
 
 impl<Op, Output> History<Op, Output> {
-    /// A history of nothing.
+    /// Creates an empty history.
     #[must_use]
     pub const fn new() -> Self {
         Self {
@@ -154,7 +159,7 @@ impl<Op, Output> History<Op, Output> {
         }
     }
 
-    /// Records that `client` called `op`. Until more is said, its outcome is unknown.
+    /// Records that `client` called `op`. The outcome is unknown until it is recorded.
     pub fn call(&mut self, client: ClientId, op: Op, time: SimTime) -> OpId {
         let called = self.moment(time);
         self.operations.push(Operation {
@@ -170,7 +175,8 @@ impl<Op, Output> History<Op, Output> {
     ///
     /// # Panics
     ///
-    /// If the operation has ended already or is not of this history, or if `time` is before its call.
+    /// Panics if the operation has already ended, if it belongs to another history, or if `time` is
+    /// before its call.
     #[track_caller]
     pub fn returned(&mut self, id: OpId, output: Output, time: SimTime) {
         let returned = self.moment(time);
@@ -178,36 +184,40 @@ impl<Op, Output> History<Op, Output> {
         let called = operation.called.time;
         assert!(
             time >= called,
-            "operation {} of {} was called at {called} and cannot return at {time}: give times of the run",
+            "operation {} of {} was called at {called} and cannot return at {time}; use the \
+             simulated time of the run",
             id.0,
             operation.client
         );
         operation.end = End::Returned(output, returned);
     }
 
-    /// Records that nobody will know what came of an operation: it may take effect at any time after its call,
-    /// or never.
+    /// Records that the outcome of an operation is unknown. The operation may take effect at any
+    /// time after its call, or never.
     ///
     /// # Panics
     ///
-    /// If the operation has ended already or is not of this history.
+    /// Panics if the operation has already ended or belongs to another history.
     #[track_caller]
     pub fn unknown(&mut self, id: OpId) {
         self.outstanding(id, "unknown").end = End::Unknown;
     }
 
-    /// Records that an operation certainly has not taken effect and never will; the history no longer has it.
-    /// A timeout is no such certainty: see [`unknown`](Self::unknown).
+    /// Records that an operation has definitely not taken effect and never will, which removes it
+    /// from the history.
+    ///
+    /// A timeout does not prove this, so record a timeout with [`unknown`](Self::unknown).
     ///
     /// # Panics
     ///
-    /// If the operation has ended already or is not of this history.
+    /// Panics if the operation has already ended or belongs to another history.
     #[track_caller]
     pub fn failed(&mut self, id: OpId) {
         self.outstanding(id, "failed").end = End::Failed;
     }
 
-    /// The operations in the order of their recording, without those that certainly took no effect.
+    /// Returns the operations in the order in which they were recorded, except for those that
+    /// [failed](Self::failed).
     pub fn operations(&self) -> impl Iterator<Item = &Operation<Op, Output>> {
         let operations = self.operations.iter();
         operations.filter(|operation| !matches!(operation.end, End::Failed))
@@ -218,7 +228,8 @@ impl<Op, Output> History<Op, Output> {
         let recorded = self.operations.len();
         let Some(operation) = self.operations.get_mut(id.0) else {
             panic!(
-                "operation {} is not of this history, which has {recorded}: use the id that `call` returned",
+                "operation {} is not in this history of {recorded} operations; use the id that \
+                 `call` returned",
                 id.0
             );
         };
@@ -229,7 +240,7 @@ impl<Op, Output> History<Op, Output> {
             End::Failed => "failed",
         };
         panic!(
-            "operation {} of {} is {now}, but it was {ended} before: an operation ends once",
+            "cannot mark operation {} of {} as {now}: it is already marked as {ended}",
             id.0, operation.client
         );
     }
@@ -266,7 +277,7 @@ mod tests {
         let ops: Vec<_> = history.operations().collect();
         assert!(ops[0].precedes(ops[1]));
         assert!(!ops[1].precedes(ops[0]));
-        assert!(!ops[0].precedes(ops[2]), "they touch at 5");
+        assert!(!ops[0].precedes(ops[2]), "both have the timestamp 5");
         assert!(!ops[1].precedes(ops[2]));
     }
 
@@ -290,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "operation 0 of client 1 is returned, but it was unknown before")]
+    #[should_panic(expected = "cannot mark operation 0 of client 1 as returned: it is already marked")]
     fn an_operation_ends_once() {
         let mut history = History::new();
         let id = history.call(A, 'a', at(0));
@@ -307,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "is not of this history, which has 0")]
+    #[should_panic(expected = "is not in this history of 0 operations")]
     fn an_id_belongs_to_its_history() {
         let mut history = History::<_, ()>::new();
         let id = history.call(A, 'a', at(4));

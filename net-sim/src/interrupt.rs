@@ -1,4 +1,4 @@
-//! What seeds have shown so far, which is told when the process is interrupted.
+//! Prints the results of the completed seeds if the process is interrupted.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -8,15 +8,15 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use smalti_base::sync::IgnorePoison;
 
-/// So many seeds that have failed are named.
+/// The maximum number of failed seeds that are listed individually.
 const NAMED_MAX: usize = 10;
 
-/// What the seeds of a range have shown so far. They end in any order.
+/// The results so far for a range of seeds, which may complete in any order.
 #[derive(Debug)]
 pub(crate) struct Results {
-    /// From the lowest seed on that has not ended.
+    /// The seeds from the lowest incomplete seed to the end of the range.
     left: Range<u64>,
-    /// Seeds above it that have.
+    /// The seeds in `left` that have already completed.
     ahead: BTreeSet<u64>,
     passed: u64,
     failed: BTreeSet<u64>,
@@ -32,7 +32,7 @@ impl Results {
         }
     }
 
-    /// A seed has ended.
+    /// Records the result of a seed.
     pub(crate) fn note(&mut self, seed: u64, has_passed: bool) {
         if has_passed {
             self.passed += 1;
@@ -45,11 +45,13 @@ impl Results {
         }
     }
 
-    /// Says how to run the seeds that are left, where `option` takes a range. Nothing where none is.
+    /// Returns a hint on how to run the remaining seeds, or an empty string if none remain.
+    ///
+    /// `option` is the command-line prefix that precedes the range.
     pub(crate) fn how_to_go_on(&self, option: &str) -> String {
         match self.left.is_empty() {
             true => String::new(),
-            false => format!("; go on with {option}{:?}", self.left),
+            false => format!("; resume with {option}{:?}", self.left),
         }
     }
 }
@@ -69,23 +71,26 @@ impl fmt::Display for Results {
 
 type Words = dyn Fn() -> String + Send + Sync;
 
-/// The last words of all that is under way in this process.
+/// The message of each test or campaign that is running in this process.
 static UNDER_WAY: Mutex<Vec<Weak<Words>>> = Mutex::new(Vec::new());
 
-/// A line that is told if the process is interrupted while this exists.
+/// A guard that prints a message if the process is interrupted while the guard exists.
 pub(crate) struct LastWords {
     _words: Arc<Words>,
 }
 
 impl LastWords {
-    /// On Unix, `SIGINT` and `SIGTERM` have the line told from now on. They still end the process, also after this is dropped.
+    /// Registers a message to print on `SIGINT` or `SIGTERM`. This has no effect except on Unix.
+    ///
+    /// The signals still terminate the process, even after the guard is dropped.
     pub(crate) fn are(words: impl Fn() -> String + Send + Sync + 'static) -> Self {
         #[cfg(unix)]
         {
             static LISTENS: std::sync::Once = std::sync::Once::new();
             LISTENS.call_once(|| {
                 if let Err(error) = listen() {
-                    tell(&format!("no results will be told on Ctrl-C: {error}"));
+                    tell(&format!("failed to install the Ctrl-C handler, so an interrupt will print no \
+                         results: {error}"));
                 }
             });
         }
@@ -97,19 +102,21 @@ impl LastWords {
     }
 }
 
-/// Starts the thread that waits for a signal. It does not wait for any run, which may never end.
+/// Starts the thread that waits for signals. The thread does not wait for runs, because a run may
+/// never end.
 #[cfg(unix)]
 fn listen() -> std::io::Result<()> {
     use signal_hook::consts::{SIGINT, SIGTERM};
 
-    // No signal is caught before the thread exists, or else nothing would end the process.
+    // Register the signals only after the thread has started. Otherwise a failure to start the
+    // thread would leave no way to terminate the process.
     let mut signals = signal_hook::iterator::Signals::new([0; 0])?;
     let handle = signals.handle();
     let thread = std::thread::Builder::new().name("interrupts".to_owned());
     thread.spawn(move || {
         for signal in &mut signals {
             tell_last_words();
-            // It fails only for signals that it does not know.
+            // This fails only for unknown signals.
             let _ = signal_hook::low_level::emulate_default_handler(signal);
         }
     })?;
@@ -117,11 +124,12 @@ fn listen() -> std::io::Result<()> {
     handle.add_signal(SIGTERM)
 }
 
-/// Tells them on a thread of its own, and waits a second at most: a pipe that nobody reads must not keep the process alive.
+/// Prints the messages on a separate thread and waits for at most one second, so that a blocked
+/// pipe cannot keep the process alive.
 #[cfg(unix)]
 fn tell_last_words() {
     let (telling, told) = std::sync::mpsc::channel::<()>();
-    // The channel is closed at once where there is no thread to be had.
+    // If the thread cannot be started, the channel closes immediately.
     let _ = std::thread::Builder::new().spawn(move || {
         for words in lock(&UNDER_WAY).iter().filter_map(Weak::upgrade) {
             tell(&words());
@@ -131,13 +139,13 @@ fn tell_last_words() {
     let _ = told.recv_timeout(std::time::Duration::from_secs(1));
 }
 
-/// Writes a line past the capture of a test's output.
+/// Writes a line to standard error, bypassing the output capture of the test harness.
 pub(crate) fn tell(line: &str) {
-    // Nobody reads it where that fails.
+    // A write error cannot be reported anywhere else.
     let _ = writeln!(std::io::stderr(), "{line}");
 }
 
-/// Results are good enough to be told even after a panic.
+/// Locks `mutex` and ignores poisoning, because the results are still useful after a panic.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().ignore_poison()
 }
@@ -146,7 +154,8 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 pub(crate) mod tests {
     use super::*;
 
-    /// Runs the calling test again in another process, where it does `work`, which has to end by [`press_ctrl_c`]. Gives what that process told.
+    /// Reruns the calling test in a child process that executes `work`, and returns the standard
+    /// error of the child. `work` must end with [`press_ctrl_c`].
     #[cfg(unix)]
     pub(crate) fn told_when_interrupted(work: impl FnOnce()) -> String {
         use std::os::unix::process::ExitStatusExt;
@@ -167,7 +176,7 @@ pub(crate) mod tests {
         String::from_utf8(child.stderr).unwrap()
     }
 
-    /// Interrupts this process, and never returns.
+    /// Sends `SIGINT` to this process and never returns.
     #[cfg(unix)]
     pub(crate) fn press_ctrl_c() -> ! {
         signal_hook::low_level::raise(signal_hook::consts::SIGINT).unwrap();
@@ -191,9 +200,9 @@ pub(crate) mod tests {
     fn seeds_go_on_from_the_lowest_that_has_not_ended() {
         let mut results = Results::of(5..9);
         for (seed, has_passed, told) in [
-            (6, true, "1 seeds passed; go on with S=5..9"),
-            (5, false, "1 seeds passed, seed 5 failed; go on with S=7..9"),
-            (8, true, "2 seeds passed, seed 5 failed; go on with S=7..9"),
+            (6, true, "1 seeds passed; resume with S=5..9"),
+            (5, false, "1 seeds passed, seed 5 failed; resume with S=7..9"),
+            (8, true, "2 seeds passed, seed 5 failed; resume with S=7..9"),
             (7, true, "3 seeds passed, seed 5 failed"),
         ] {
             results.note(seed, has_passed);

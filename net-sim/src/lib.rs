@@ -1,40 +1,71 @@
 //! Deterministic cluster simulation for Smalti and for applications built on it.
 //!
-//! A run is a function of its seed: the same seed gives the same trace hash, in debug and release, in this
-//! process and another, with other seeds running beside it or not. What fails once fails again, and can be
-//! looked at.
+//! A run is determined by its seed. A seed produces the same trace hash in debug and release
+//! builds, in any process, and regardless of the seeds that run in parallel. Every failure can
+//! therefore be replayed and debugged.
 //!
-//! | module | what is in it |
+//! # Examples
+//!
+//! ```
+//! use smalti_sim::{Simulation, check};
+//!
+//! // Runs four seeds, each with different faults.
+//! check(4, |seed| {
+//!     Simulation::new(seed)
+//!         .swarm_faults()
+//!         .service("bob", |_network| std::future::pending())
+//!         .host("alice", |network| async move {
+//!             let mut catalog = network.discovery().catalog_watch();
+//!             catalog.wait_for(|catalog| catalog.peers_count() > 0).await?;
+//!             Ok(())
+//!         })
+//! });
+//! ```
+//!
+//! # Overview
+//!
+//! | Item | Purpose |
 //! | --- | --- |
-//! | [`check()`] | a simulation for many seeds, as one test |
-//! | `campaign` | scenarios over many seeds, as a program; with the feature `campaign` |
-//! | [`cluster`] | [`Simulation`]: whole nodes and applications on simulated hosts, for scenarios and users' own tests; up to some ten hosts |
-//! | [`Deployment`] | replicas of an application under a simulated orchestrator |
+//! | [`check()`] | Runs a simulation for many seeds as one test |
+//! | `campaign` | Runs scenarios for many seeds as a binary (feature `campaign`) |
+//! | [`cluster`] | [`Simulation`]: full nodes and applications on up to about ten hosts |
+//! | [`Deployment`] | Replicas of an application under a simulated orchestrator |
 //! | [`net`] | TCP and UDP sockets for applications, with adapters for axum, hyper and tonic |
-//! | [`sans_io`] | an event loop that runs thousands of state machines without sockets |
-//! | [`disk`] | a disk that loses and tears what is not synced, fails, fills up and rots |
-//! | [`faults`] | the one vocabulary of what goes wrong, for both levels: plans, schedules, what becomes of each packet |
-//! | [`link`] | the transport under simulated nodes: QUIC's shape without its cryptography, as a machine |
-//! | [`history`] | what clients called and what came of it, recorded |
-//! | [`linearizability`] | whether such a history is that of one object, and if not, why |
-//! | [`shrink`] | the fewest faults with which a run still fails |
-//! | [`trace`] | all that happened as one number, with checkpoints to find where two runs part |
-//! | [`rng`] | random streams, each named by its purpose, all from one seed |
-//! | [`time`] | the time of a run, and clocks that drift and jump |
+//! | [`sans_io`] | An event loop that runs thousands of state machines without sockets |
+//! | [`disk`] | A disk with lost and torn writes, I/O errors, limited space and corruption |
+//! | [`faults`] | Fault plans, fault schedules and the packet fault layer |
+//! | [`link`] | A sans-IO transport that behaves like QUIC without cryptography |
+//! | [`history`] | Records of client operations and their outcomes |
+//! | [`linearizability`] | A linearizability checker that produces counterexamples |
+//! | [`shrink`] | Reduces a failing run to a minimal set of faults |
+//! | [`trace`] | A hash of all events, with checkpoints that locate a divergence |
+//! | [`rng`] | Labelled random streams that are derived from one seed |
+//! | [`time`] | Simulated time, and clocks that drift and jump |
 //!
-//! How it fits together, top down: a [`Simulation`] has its hosts run in turns, and applies faults and the script in between
-//! (`cluster/running.rs`); each has an executor (`cluster/executors/`); a host's runtime (`cluster/runtime.rs`)
-//! implements core's traits, each call going through the fence of the host's present life
-//! (`cluster/state.rs`); its transport (`cluster/transport/`) drives a [`link::Endpoint`] over a socket
-//! (`cluster/socket.rs`) on which [`faults::FaultLayer`] decides the fate of every packet. With the feature
-//! `full`, `Simulation::over_quic` puts production's QUIC endpoint in that transport's place
-//! (`cluster/full/`).
+//! # Keeping an application deterministic
 //!
-//! What an application must not do to stay replayable: read a clock or draw randomness other than its
-//! node's, start threads, iterate default-hashed maps, or use `tokio::select!` without `biased;`. Tasks of
-//! `tokio::spawn` and `tokio::time` are fine: they run on the host's executor, whose clock is simulated. Runs are faster
-//! [without tokio's timers](Simulation::without_tokio_timers).
-//! [`Simulation::run_twice`] finds what was overlooked.
+//! An application must not:
+//!
+//! - read a clock or a random number generator other than those of its node,
+//! - start threads,
+//! - iterate over a `HashMap` or `HashSet` with the default hasher, or
+//! - use `tokio::select!` without `biased;`.
+//!
+//! `tokio::spawn` and `tokio::time` are allowed, because they use the executor of the host, whose
+//! clock is simulated. Runs are faster [without tokio's timers](Simulation::without_tokio_timers).
+//! [`Simulation::run_twice`] detects nondeterminism that was overlooked.
+//!
+//! # Architecture
+//!
+//! 1. A [`Simulation`] runs its hosts in turn, and applies faults and the script between the steps
+//!    (`cluster/running.rs`). Each host has its own executor (`cluster/executors/`).
+//! 2. The runtime of a host implements Smalti's runtime traits (`cluster/runtime.rs`). Every call
+//!    is fenced, so it has no effect once the host has crashed (`cluster/state.rs`).
+//! 3. The transport (`cluster/transport/`) drives a [`link::Endpoint`] over a socket
+//!    (`cluster/socket.rs`), and a [`faults::FaultLayer`] decides whether and when each packet
+//!    arrives.
+//! 4. With the feature `full`, `Simulation::over_quic` replaces that transport with the production
+//!    QUIC endpoint (`cluster/full/`).
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -59,7 +90,7 @@ mod seeds;
 pub mod shrink;
 #[cfg_attr(
     not(feature = "campaign"),
-    expect(unreachable_pub, reason = "it is public for campaigns")
+    expect(unreachable_pub, reason = "only the campaign module exports it")
 )]
 mod stopwatch;
 pub mod time;
@@ -80,7 +111,8 @@ pub use coverage::{Coverage, reached};
 pub use seeds::{ParseSeedsError, Seeds};
 use serde::{Deserialize, Serialize};
 
-/// A node of a simulated network, by the order in which the nodes were added.
+/// The index of a node in a simulated network. Nodes are numbered in the order in which they were
+/// added.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]

@@ -1,11 +1,11 @@
-//! Hosts by their names, in texts that have the ids of their nodes.
+//! Replaces node ids with host names in logs and error messages.
 
 use std::io::{self, Write};
 use std::sync::Arc;
 
 use smalti_base::id::PeerId;
 
-/// What the nodes of a run are called.
+/// A mapping from the node ids of a run to host names.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Names(Arc<[(String, String)]>);
 
@@ -20,14 +20,15 @@ impl Names {
         Self(hosts.flat_map(whole_and_short).collect())
     }
 
-    /// The text with names in the place of ids.
+    /// Returns `text` with each node id replaced by the name of its host.
     pub(crate) fn put_into(&self, text: &str) -> String {
         let named = |text: String, (id, name): &(String, String)| text.replace(id, name);
         self.0.iter().fold(text.to_owned(), named)
     }
 }
 
-/// Writes a log to standard error, each line at once, with names.
+/// A log writer that replaces node ids with host names and writes each line to standard error in a
+/// single call.
 pub(crate) struct NamedLog(pub(crate) Names);
 
 impl Write for NamedLog {

@@ -1,4 +1,4 @@
-//! A run of which something is left out, and the smallest one in which a simulation still fails.
+//! Reduced runs, and the shrinking of a failed simulation to a minimal reduced run.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -12,20 +12,21 @@ use crate::shrink::{Failed, Runner, kind_of, search};
 use crate::time::SimTime;
 use crate::{NodeIndex, Report, Simulation, SimulationError};
 
-/// A run of which something is left out. It is a file that replays.
+/// A run that is restricted to a subset of its faults, hosts and operations. This is the content of
+/// a replay file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Reduced {
     pub(crate) seed: u64,
-    /// The faults that strike, and no others.
+    /// The only faults that are injected.
     pub(crate) faults: FaultSchedule,
     /// Hosts that are never started.
     pub(crate) absent: BTreeSet<NodeIndex>,
-    /// The operations that take place, and no others.
+    /// The only operations that are enabled.
     pub(crate) operations: BTreeSet<OperationId>,
 }
 
 impl Reduced {
-    /// The whole run, to leave something out.
+    /// Returns the complete run, which is the starting point for shrinking.
     pub(crate) fn whole(report: &Report) -> Self {
         Self {
             seed: report.seed,
@@ -46,13 +47,15 @@ impl Reduced {
     }
 }
 
-/// Leaves out of a run that has failed whatever it does not need for that: faults, hosts, operations. Stops looking once `is_over`.
+/// Removes the faults, hosts and operations that the failure does not require. The search stops
+/// once `is_over` returns `true`.
 pub(crate) fn smallest(
     error: &SimulationError,
     simulation: impl Fn() -> Simulation,
     is_over: impl Fn() -> bool,
 ) -> Reduced {
-    // An application that waits for a host waits for ever where there is none: that would be another failure.
+    // Do not remove hosts from a run that timed out. An application would wait forever for the
+    // missing host, which is a different failure.
     let hosts = match error.cause {
         Cause::Timeout { .. } => 0,
         _ => error.report.hosts.len(),
@@ -68,7 +71,7 @@ pub(crate) fn smallest(
     search(&mut runs, whole, failed(&error.report), &hosts)
 }
 
-/// Runs of a simulation, which are to fail in one way.
+/// Reruns a simulation and checks whether it fails with the same kind of error.
 struct Runs<'a> {
     kind: String,
     is_timeout: bool,
@@ -99,7 +102,7 @@ fn failed(report: &Report) -> Failed {
     }
 }
 
-/// Operations as text, each with its time and its host.
+/// Returns the time of each operation and a description that includes its host.
 pub(crate) fn told<'a>(
     operations: &'a [Operation],
     hosts: &'a [String],

@@ -1,8 +1,9 @@
-//! Randomness: one seed, many streams, each named by what it is for.
+//! Labelled random streams that are derived from one seed.
 //!
-//! Taking one fault away must not change what is drawn for another, or no failure could be made smaller.
-//! So nothing shares a stream: each purpose asks for its own by label, and a node's streams are those of
-//! its own branch. All draws are in integers, so that they are the same on every machine.
+//! Shrinking requires that removing one fault does not change the random values of another. Each
+//! purpose therefore has its own labelled stream, and each node has its own branch of streams. All
+//! sampling uses integer arithmetic, so the results are identical on every platform. See
+//! [`Streams`] for an example.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -12,11 +13,12 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::time::nanos;
 
-/// A million: what probabilities are counted in (parts per million).
+/// The denominator of probabilities, which are expressed in parts per million (ppm).
 pub const MILLION: u32 = 1_000_000;
 
-/// A source of independent random streams, told apart by label.
+/// A source of independent random streams, each identified by a label.
 ///
+/// # Examples
 /// ```
 /// use rand::Rng;
 /// use smalti_sim::rng::Streams;
@@ -30,26 +32,25 @@ pub const MILLION: u32 = 1_000_000;
 pub struct Streams([u8; 32]);
 
 impl Streams {
-    /// The streams of `seed`.
+    /// Creates the streams for `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self(derive("smalti simulation seed", &seed.to_le_bytes(), &[]))
     }
 
-    /// The stream of `label`, from its beginning.
+    /// Returns a generator at the start of the stream `label`.
     #[must_use]
     pub fn stream(&self, label: &str) -> ChaCha8Rng {
         ChaCha8Rng::from_seed(self.seed(label))
     }
 
-    /// The 32 bytes that the stream of `label` is seeded with, for keys and for code that brings its own
-    /// generator.
+    /// Returns the seed of the stream `label`, for use as a key or with another generator.
     #[must_use]
     pub fn seed(&self, label: &str) -> [u8; 32] {
         derive("smalti simulation stream", &self.0, label.as_bytes())
     }
 
-    /// The streams that belong to `label`, for example to one node.
+    /// Returns an independent set of streams for `label`, for example for one node.
     #[must_use]
     pub fn branch(&self, label: &str) -> Self {
         Self(derive(
@@ -64,18 +65,19 @@ fn derive(domain: &str, key: &[u8], label: &[u8]) -> [u8; 32] {
     *smalti_base::id::Digest::of(domain, &[key, label]).as_bytes()
 }
 
-/// A number below `bound` (zero where `bound` is zero).
+/// Returns a random number below `bound`, or zero if `bound` is zero.
 ///
-/// By multiplication, without rejection: the bias is below `bound / 2^64`, and the result does not depend
-/// on the version of a library.
+/// This uses multiplication without rejection sampling. The bias is below `bound / 2^64`, and the
+/// result does not depend on the version of a library.
 pub fn below(rng: &mut impl Rng, bound: u64) -> u64 {
     let product = u128::from(rng.next_u64()) * u128::from(bound);
-    // The upper half of a product of two 64-bit numbers fits.
+    // The upper half of the 128-bit product fits in 64 bits.
     (product >> 64) as u64
 }
 
-/// Whether something that happens `ppm` times in a million happens now. Draws nothing where the answer is
-/// certain.
+/// Returns `true` with a probability of `ppm` parts per million.
+///
+/// The generator is not advanced if the result is certain.
 pub fn chance(rng: &mut impl Rng, ppm: u32) -> bool {
     match ppm {
         0 => false,
@@ -84,7 +86,7 @@ pub fn chance(rng: &mut impl Rng, ppm: u32) -> bool {
     }
 }
 
-/// A duration from `low` to `high`, in nanoseconds, both included.
+/// Returns a random duration from `low` to `high` inclusive, with nanosecond resolution.
 pub fn between(rng: &mut impl Rng, low: Duration, high: Duration) -> Duration {
     let (low, high) = (nanos(low), nanos(high));
     let span = high.saturating_sub(low).saturating_add(1);
@@ -102,11 +104,14 @@ pub(crate) fn log_uniform(rng: &mut impl Rng, range: RangeInclusive<u64>) -> u64
     low + below(rng, high.saturating_sub(low) + 1)
 }
 
-/// A duration that is exponential in all but detail: each further `half_life` halves the probability, and
-/// within one it is uniform. Its mean is 1.5 half-lives.
+/// Returns an approximately exponentially distributed number of nanoseconds.
+///
+/// The probability halves with each half-life and is uniform within a half-life. The mean is 1.5
+/// half-lives.
 pub fn exponential(rng: &mut impl Rng, half_life_nanos: u64) -> u64 {
     let draw = rng.next_u64();
-    // The low half decides how many half-lives pass, the high half where in the last one it ends.
+    // The low 32 bits select the number of whole half-lives, and the high 32 bits select the
+    // fraction of the last one.
     let whole = u64::from((draw as u32).trailing_zeros());
     let part = (u128::from(draw >> 32) * u128::from(half_life_nanos)) >> 32;
     whole

@@ -40,7 +40,7 @@ pub(crate) fn run_seeds<R: Send, E>(
                 .spawn_scoped(scope, move || {
                     while next().is_some_and(|seed| sender.send(run(seed)).is_ok()) {}
                 })
-                .expect("the operating system can start one thread per job");
+                .expect("failed to start a worker thread");
         }
         drop(sender);
         // An error drops the receiver, which stops the workers.

@@ -3,30 +3,39 @@
 use std::ops::Range;
 use std::str::FromStr;
 
-/// Seeds to run, never none: written `FIRST..END`, `FIRST..=LAST`, or as a single number.
+/// A non-empty range of seeds, which is parsed from `FIRST..END`, `FIRST..=LAST` or a single
+/// number.
+///
+/// # Examples
+/// ```
+/// use smalti_sim::Seeds;
+///
+/// let seeds: Seeds = "10..=19".parse().unwrap();
+/// assert_eq!((seeds.first(), seeds.count()), (10, 10));
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seeds(Range<u64>);
 
 impl Seeds {
-    /// From 0 on so many, one at least.
+    /// Returns the seeds `0..count`, or only seed 0 if `count` is zero.
     #[must_use]
     pub fn up_to(count: u64) -> Self {
         Self(0..count.max(1))
     }
 
-    /// How many there are.
+    /// Returns the number of seeds.
     #[must_use]
     pub const fn count(&self) -> u64 {
         self.0.end - self.0.start
     }
 
-    /// All of them.
+    /// Returns the seeds as a range.
     #[must_use]
     pub fn range(&self) -> Range<u64> {
         self.0.clone()
     }
 
-    /// The smallest.
+    /// Returns the lowest seed.
     #[must_use]
     pub const fn first(&self) -> u64 {
         self.0.start
@@ -46,7 +55,7 @@ impl FromStr for Seeds {
     }
 }
 
-/// Reads `FIRST..END` or `FIRST..=LAST`.
+/// Parses `FIRST..END` or `FIRST..=LAST`.
 pub(crate) fn parse_range(text: &str) -> Result<Range<u64>, ParseSeedsError> {
     let Some((first, end)) = text.split_once("..") else {
         return Err(ParseSeedsError::NoRange(text.to_owned()));
@@ -70,20 +79,20 @@ fn number(text: &str) -> Result<u64, ParseSeedsError> {
         .map_err(|_| ParseSeedsError::Number(text.to_owned()))
 }
 
-/// The text is no range.
+/// The error for a string that is not a valid range of seeds.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ParseSeedsError {
-    /// There are no dots in it.
-    #[error("'{0}' is no range; write it like 0..1000")]
+    /// The string does not contain `..`.
+    #[error("'{0}' is not a range; use a form like 0..1000")]
     NoRange(String),
-    /// One of its ends is no number.
-    #[error("'{0}' is no number from 0 to 18446744073709551615; write a range like 0..1000")]
+    /// A bound is not a valid `u64`.
+    #[error("'{0}' is not a number from 0 to 18446744073709551615; use a range like 0..1000")]
     Number(String),
-    /// It ends before it begins.
-    #[error("the range {0} is empty: its end must be above its beginning")]
+    /// The range contains no seeds.
+    #[error("the range {0} is empty: its end must be greater than its start")]
     Empty(String),
-    /// The greatest number is never within a range.
+    /// The range includes `u64::MAX`, which is not a valid seed.
     #[error("{0} is too large to be a seed")]
     TooLarge(u64),
 }
@@ -107,10 +116,10 @@ mod tests {
     #[test]
     fn what_is_no_range_is_refused_with_a_reason() {
         for (text, reason) in [
-            ("", "'' is no number"),
-            ("x..3", "'x' is no number"),
-            ("3..", "'' is no number"),
-            ("-1..3", "'-1' is no number"),
+            ("", "'' is not a number"),
+            ("x..3", "'x' is not a number"),
+            ("3..", "'' is not a number"),
+            ("-1..3", "'-1' is not a number"),
             ("5..5", "5..5 is empty"),
             ("9..3", "9..3 is empty"),
             ("18446744073709551615", "too large"),

@@ -1,4 +1,4 @@
-//! Time as it passes outside of all simulations.
+//! Measurement of real time, outside any simulation.
 
 #![expect(
     clippy::disallowed_methods,
@@ -8,17 +8,17 @@
 
 use std::time::{Duration, Instant};
 
-/// Measures time from its making on.
+/// A stopwatch that measures real time and CPU time.
 #[derive(Clone, Copy, Debug)]
 pub struct Stopwatch {
     begun: Instant,
-    /// Processor time of the thread until then.
+    /// The CPU time of the thread when the stopwatch was started.
     #[cfg(feature = "campaign")]
     taken_before: Option<Duration>,
 }
 
 impl Stopwatch {
-    /// Begins now.
+    /// Starts a stopwatch.
     #[must_use]
     pub fn start() -> Self {
         Self {
@@ -28,14 +28,17 @@ impl Stopwatch {
         }
     }
 
-    /// The time that has passed.
+    /// Returns the real time since the start.
     #[must_use]
     pub fn elapsed(&self) -> Duration {
         self.begun.elapsed()
     }
 
-    /// How long this thread has had a processor since then, which does not depend on what else the machine does; where
-    /// the system does not tell, the time that has passed.
+    /// Returns the CPU time that this thread has used since the start, which does not depend on the
+    /// load of the machine.
+    ///
+    /// If the operating system does not report CPU time, this returns the [elapsed](Self::elapsed)
+    /// time.
     #[cfg(feature = "campaign")]
     #[must_use]
     pub fn cpu_time(&self) -> Duration {
@@ -46,8 +49,8 @@ impl Stopwatch {
     }
 }
 
-/// The processor time of this thread so far: the first number of Linux's scheduler statistics, in
-/// nanoseconds.
+/// Returns the total CPU time of this thread. Linux reports it in nanoseconds, as the first number
+/// of its scheduler statistics.
 #[cfg(feature = "campaign")]
 fn taken() -> Option<Duration> {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;

@@ -1,4 +1,19 @@
-//! The one time of a run, and how each node's clocks depart from it.
+//! Simulated time, and node clocks that deviate from it.
+//!
+//! A run has one global time, [`SimTime`]. Each node reads a [`NodeClock`], which may drift and
+//! jump. The monotonic clock of a node never goes backwards between two restarts.
+//!
+//! # Examples
+//! ```
+//! use std::time::Duration;
+//!
+//! use smalti_sim::time::{NodeClock, SimTime};
+//!
+//! let mut clock = NodeClock::new();
+//! clock.set_drift(SimTime::ZERO, 100_000); // 10% fast
+//! let now = SimTime::from(Duration::from_secs(10));
+//! assert_eq!(clock.monotonic(now).as_nanos(), 11_000_000_000);
+//! ```
 
 use std::fmt;
 use std::time::Duration;
@@ -6,7 +21,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use smalti_base::time::{Instant, WallTime};
 
-/// A point of simulated time: nanoseconds since the run began, the same for all nodes.
+/// A point in simulated time, in nanoseconds since the start of the run. All nodes share this time.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -14,24 +29,24 @@ use smalti_base::time::{Instant, WallTime};
 pub struct SimTime(u64);
 
 impl SimTime {
-    /// The beginning of the run.
+    /// The start of the run.
     pub const ZERO: Self = Self(0);
-    /// Later than anything that happens.
+    /// A time that is later than any event.
     pub const NEVER: Self = Self(u64::MAX);
 
-    /// The point `nanos` nanoseconds into the run.
+    /// Returns the time `nanos` nanoseconds after the start of the run.
     #[must_use]
     pub const fn from_nanos(nanos: u64) -> Self {
         Self(nanos)
     }
 
-    /// Nanoseconds since the run began.
+    /// Returns the nanoseconds since the start of the run.
     #[must_use]
     pub const fn as_nanos(self) -> u64 {
         self.0
     }
 
-    /// The time since `earlier`, or zero where that is the later of the two.
+    /// Returns the time since `earlier`, or zero if `earlier` is later than `self`.
     #[must_use]
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
@@ -53,7 +68,7 @@ impl From<Duration> for SimTime {
 }
 
 impl SimTime {
-    /// The seconds, to a thousandth.
+    /// Formats the time as seconds with three decimal places.
     pub(crate) fn in_millis(self) -> String {
         let millis = self.0 / 1_000_000;
         format!("{}.{:03}", millis / 1_000, millis % 1_000)
@@ -71,31 +86,34 @@ impl fmt::Display for SimTime {
     }
 }
 
-/// Nanoseconds of `duration`, at most what 64 bits hold (584 years).
+/// Converts `duration` to nanoseconds, saturating at `u64::MAX` (584 years).
 pub(crate) fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// `duration`, rounded down to what executors count.
+/// Rounds `duration` down to whole milliseconds, which is the resolution of the executors.
 pub(crate) fn whole_millis(duration: Duration) -> Duration {
     duration - Duration::from_nanos(u64::from(duration.subsec_nanos()) % 1_000_000)
 }
 
-/// What every node's wall clock shows when a run begins, before its own offset: 14 November 2023.
+/// The wall-clock time at the start of a run, before any offset of a node: 14 November 2023.
 pub const EPOCH: WallTime = WallTime::from_micros(1_700_000_000_000_000);
 
-/// The fastest and slowest that a clock may run: half as fast again, and half as fast.
+/// The maximum clock drift in either direction, in parts per million. A clock runs at 0.5 to 1.5
+/// times the correct rate.
 pub const DRIFT_PPM_MAX: i32 = 500_000;
 
-/// A node's clocks: one oscillator that may run fast or slow, the monotonic clock that counts it since
-/// the node's start, and the wall clock that counts it since [`EPOCH`] and is also set from outside.
+/// The monotonic clock and the wall clock of a node.
+///
+/// Both clocks count the same oscillator, which may run fast or slow. The monotonic clock starts at
+/// zero when the node starts. The wall clock starts at [`EPOCH`] and can also [jump](Self::jump).
 #[derive(Clone, Debug)]
 pub struct NodeClock {
-    /// When the rate last changed, and what the oscillator had counted by then.
+    /// The time of the last change of rate. `counted` is the oscillator count at that time.
     changed: SimTime,
     counted: u64,
     drift_ppm: i32,
-    /// What the oscillator had counted when the node started.
+    /// The oscillator count when the node started.
     started: u64,
     wall_offset_micros: i64,
 }
@@ -107,7 +125,7 @@ impl Default for NodeClock {
 }
 
 impl NodeClock {
-    /// A clock without offset or drift, of a node that starts when the run begins.
+    /// Creates clocks without offset or drift, for a node that starts at the beginning of the run.
     #[must_use]
     pub const fn new() -> Self {
         Self {
@@ -119,31 +137,34 @@ impl NodeClock {
         }
     }
 
-    /// Makes the node start at `now`: its monotonic clock shows zero. Drift and offset stay.
+    /// Resets the monotonic clock to zero at `now`. The drift and the wall-clock offset are
+    /// retained.
     pub fn restart(&mut self, now: SimTime) {
         self.started = self.count(now);
     }
 
-    /// Lets the clocks run fast by `ppm` parts in a million from `now` on, or slow where negative; at
-    /// most [`DRIFT_PPM_MAX`] either way.
+    /// Makes both clocks run fast by `ppm` parts per million from `now` on, or slow if `ppm` is
+    /// negative.
+    ///
+    /// The drift is clamped to [`DRIFT_PPM_MAX`] in both directions.
     pub fn set_drift(&mut self, now: SimTime, ppm: i32) {
         self.counted = self.count(now);
         self.changed = now;
         self.drift_ppm = ppm.clamp(-DRIFT_PPM_MAX, DRIFT_PPM_MAX);
     }
 
-    /// Sets the wall clock forward by `micros`, or back where negative.
+    /// Moves the wall clock forward by `micros` microseconds, or backward if `micros` is negative.
     pub fn jump(&mut self, micros: i64) {
         self.wall_offset_micros = self.wall_offset_micros.saturating_add(micros);
     }
 
-    /// What the monotonic clock shows at `now`.
+    /// Returns the reading of the monotonic clock at `now`.
     #[must_use]
     pub fn monotonic(&self, now: SimTime) -> Instant {
         Instant::from_nanos(self.count(now).saturating_sub(self.started))
     }
 
-    /// When the monotonic clock shows `instant` (the first nanosecond at which it is not below).
+    /// Returns the first simulated time at which the monotonic clock reads at least `instant`.
     #[must_use]
     pub fn when(&self, instant: Instant) -> SimTime {
         let count = self.started.saturating_add(instant.as_nanos());
@@ -163,7 +184,7 @@ impl NodeClock {
         )
     }
 
-    /// What the wall clock shows at `now`.
+    /// Returns the reading of the wall clock at `now`.
     #[must_use]
     pub fn wall(&self, now: SimTime) -> WallTime {
         let micros = EPOCH.as_micros() + self.count(now) / 1_000;
@@ -181,7 +202,7 @@ impl NodeClock {
     }
 
     fn rate(&self) -> u128 {
-        // The drift is clamped far above minus one million.
+        // The sum is positive because the drift is clamped.
         u128::from((1_000_000 + self.drift_ppm).unsigned_abs())
     }
 }

@@ -1,11 +1,20 @@
-//! The trace: everything that happened, as one number.
+//! The trace of a run, which hashes all events into one number.
 //!
-//! Every event is mixed as canonical words (time, node, kind, digest of its payload) into a rolling 64-bit
-//! hash. Two runs of one seed have equal hashes, in debug and release, in this process and another. Where
-//! they differ, the checkpoints taken each [`CHECKPOINT_EVERY`] events say where to look, and a second run
-//! with [`Trace::record_lines`] shows those events as text.
+//! The time, node, kind and payload digest of each event are mixed into a rolling 64-bit hash. Two
+//! runs of a seed have equal hashes in debug and release builds and in any process. If two hashes
+//! differ, the checkpoints narrow the difference down to [`CHECKPOINT_EVERY`] events, and another
+//! run with [`Trace::record_lines`] shows those events as text.
 //!
-//! The hash tells honest runs apart; it is no cryptographic one.
+//! The hash detects accidental differences. It is not cryptographic.
+//!
+//! # Examples
+//! ```
+//! use smalti_sim::Simulation;
+//!
+//! let simulation = Simulation::new(7).host("a", |_network| async { Ok(()) });
+//! let (first, second) = (simulation.run().unwrap(), simulation.run().unwrap());
+//! assert_eq!(first.trace.first_divergence(&second.trace), None);
+//! ```
 
 use std::hash::Hasher;
 use std::ops::Range;
@@ -13,35 +22,37 @@ use std::ops::Range;
 use crate::NodeIndex;
 use crate::time::SimTime;
 
-/// Events between two checkpoints of the rolling hash.
+/// The number of events between two checkpoints of the rolling hash.
 pub const CHECKPOINT_EVERY: u64 = 10_000;
 
-/// What an event is, as it enters the hash. The numbers are part of the hash: never reuse one.
+/// The kind of a traced event.
+///
+/// The discriminants are hashed, so they must never be reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 #[non_exhaustive]
 pub enum EventKind {
-    /// A node started, for the first time or again.
+    /// A node started or restarted.
     Start = 1,
-    /// Something reached a node: a message, a reply, a request.
+    /// A node received an input, such as a message, a reply or a request.
     Input = 2,
-    /// A node's timer went off. The deadline that it was set for may have been put off since.
+    /// A timer of a node fired. Its deadline may have been postponed since the timer was set.
     Timer = 3,
     /// A fault began or ended.
     Fault = 4,
-    /// A packet was handed to the network.
+    /// A packet was sent.
     PacketSent = 5,
     /// A packet reached its host.
     PacketReceived = 6,
     /// The network dropped a packet.
     PacketLost = 7,
-    /// A host's application ended.
+    /// The application of a host returned.
     Finish = 8,
     /// A link or connection opened, closed or failed.
     Link = 9,
     /// A disk operation.
     Disk = 10,
-    /// Something that an application wrote into the trace.
+    /// An application or a script wrote a note to the trace.
     Note = 11,
 }
 
@@ -58,18 +69,19 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// An empty trace that keeps no lines.
+    /// Creates an empty trace that records no lines.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Keeps, as text, the events numbered within `range` (the first event is number zero).
+    /// Records the events whose numbers are in `range` as text. The first event has the number
+    /// zero.
     pub fn record_lines(&mut self, range: Range<u64>) {
         self.recorded = range;
     }
 
-    /// Takes note of an event. `describe` is called only where the event is kept as text.
+    /// Adds an event to the trace. `describe` is called only if the event is recorded as text.
     pub fn record(
         &mut self,
         time: SimTime,
@@ -95,25 +107,25 @@ impl Trace {
         }
     }
 
-    /// The hash of all events so far.
+    /// Returns the hash of all events so far.
     #[must_use]
     pub const fn hash(&self) -> u64 {
         self.hash
     }
 
-    /// How many events there were.
+    /// Returns the number of events so far.
     #[must_use]
     pub const fn events(&self) -> u64 {
         self.events
     }
 
-    /// The hash after each [`CHECKPOINT_EVERY`] events.
+    /// Returns the hash after every [`CHECKPOINT_EVERY`] events.
     #[must_use]
     pub fn checkpoints(&self) -> &[u64] {
         &self.checkpoints
     }
 
-    /// The events kept as text, one line each.
+    /// Returns the events that were recorded as text, one line per event.
     #[must_use]
     pub fn lines(&self) -> &[String] {
         &self.lines
@@ -124,7 +136,9 @@ impl Trace {
         self.origins.get(index).copied()
     }
 
-    /// The first event in which this trace and `other` differ, as either has it, among those that both keep as text.
+    /// Returns the first pair of lines that differ between this trace and `other`.
+    ///
+    /// Only lines that both traces have recorded are compared.
     #[must_use]
     pub fn first_different_lines<'a>(&'a self, other: &'a Self) -> Option<[&'a str; 2]> {
         let mut pairs = self.lines.iter().zip(&other.lines);
@@ -132,8 +146,8 @@ impl Trace {
         Some([ours, theirs])
     }
 
-    /// The numbers of the events among which this trace and `other` first differ, or nothing where they
-    /// are the same.
+    /// Returns the range of event numbers that contains the first difference between this trace and
+    /// `other`, or `None` if the traces are equal.
     #[must_use]
     pub fn first_divergence(&self, other: &Self) -> Option<Range<u64>> {
         let same = self
@@ -148,10 +162,12 @@ impl Trace {
     }
 }
 
-/// A hasher for what goes into a [`Trace`]: the same result on every 64-bit machine, in every process.
+/// A hasher for the payloads of a [`Trace`], with the same result on every 64-bit platform and in
+/// every process.
 ///
-/// It is a [`Hasher`], so that whatever derives `Hash` can be digested.
+/// The type implements [`Hasher`], so any value that implements `Hash` can be digested.
 ///
+/// # Examples
 /// ```
 /// use smalti_sim::trace::digest;
 /// assert_eq!(digest(&("ping", 7u32)), digest(&("ping", 7u32)));
@@ -161,7 +177,7 @@ impl Trace {
 pub struct TraceHasher(u64);
 
 impl TraceHasher {
-    /// A hasher that has seen nothing.
+    /// Creates a hasher in its initial state.
     #[must_use]
     pub const fn new() -> Self {
         Self(0)
@@ -180,14 +196,14 @@ impl Hasher for TraceHasher {
         }
         let mut last = [0; 8];
         last[..rest.len()].copy_from_slice(rest);
-        // The length tells apart a short rest from one that ends in zeros.
+        // The length distinguishes a short remainder from one that ends in zeros.
         self.0 = mix(
             self.0,
             u64::from_le_bytes(last) ^ ((bytes.len() as u64) << 56),
         );
     }
 
-    // The provided methods write in the machine's byte order; these do not.
+    // Override the provided methods, because they use the native byte order.
     fn write_u8(&mut self, value: u8) {
         self.write_u64(u64::from(value));
     }
@@ -220,17 +236,18 @@ impl Hasher for TraceHasher {
     }
 }
 
-/// The digest of `value` for a [`Trace`].
+/// Returns the digest of `value` for a [`Trace`].
 pub fn digest<T: std::hash::Hash + ?Sized>(value: &T) -> u64 {
     let mut hasher = TraceHasher::new();
     value.hash(&mut hasher);
     hasher.finish()
 }
 
-/// One step of the hash: a multiplication to 128 bits, folded (as in wyhash).
+/// Performs one step of the hash, which is a folded 128-bit multiplication as in wyhash.
 #[inline]
 fn mix(state: u64, word: u64) -> u64 {
-    // Odd constants with about as many ones as zeros: the fractions of the golden ratio and of pi.
+    // The constants are the fractional parts of pi and the golden ratio. Both are odd and have
+    // about as many ones as zeros.
     let product = u128::from(state ^ word ^ 0x243f_6a88_85a3_08d3)
         * u128::from(word.rotate_left(32) ^ 0x9e37_79b9_7f4a_7c15);
     (product as u64) ^ ((product >> 64) as u64) ^ state.rotate_left(23)

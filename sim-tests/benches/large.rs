@@ -1,6 +1,11 @@
-//! How a network of whole nodes grows, in the simulator: a stream for every 10 nodes and a group for every 20, so that 1,000 nodes have 100 streams
-//! and 50 groups. All nodes start at once, and know one address.
-//! `cargo bench -p smalti-sim-tests --bench large [-- NODES..]`, with the sizes in rising order; by default 10, 100 and 1,000.
+//! Benchmarks how a simulated network of complete nodes scales.
+//!
+//! There is one stream per 10 nodes and one group per 20, so 1,000 nodes have 100 streams and 50
+//! groups. All nodes start simultaneously with one bootstrap address.
+//!
+//! `cargo bench -p smalti-sim-tests --bench large [-- NODES..]`
+//!
+//! Pass the sizes in ascending order. The default is 10, 100 and 1,000.
 
 #[path = "../../net-real/benches/common/process.rs"]
 mod process;
@@ -18,17 +23,18 @@ use smalti_sim::{AppResult, Control, Simulation};
 
 use self::process::resident;
 
-/// Nodes of a stream: one produces, the others consume.
+/// The number of nodes per stream. One node produces, and the others consume.
 const STREAM: usize = 10;
-/// Of so many nodes, [`MEMBERS`] share a map.
+/// Out of every `GROUP_EVERY` nodes, [`MEMBERS`] share a map.
 const GROUP_EVERY: usize = 20;
 const MEMBERS: usize = 5;
-/// The time between two messages of a stream, and between two writes to a map.
+/// The interval between the messages of a stream, and between the writes to a map.
 const PACE: Duration = Duration::from_secs(1);
-/// How long the network is measured once all works: each node announces itself once, on average.
+/// The duration of the steady-state measurement. On average, each node announces itself once in
+/// this time.
 const STEADY: Duration = Duration::from_secs(15);
 
-/// How many nodes have come how far.
+/// The number of nodes that have reached each milestone.
 #[derive(Default)]
 struct Board {
     know_all: Cell<usize>,
@@ -39,7 +45,7 @@ struct Board {
 }
 
 fn main() {
-    // Cargo adds an argument of its own.
+    // Cargo adds `--bench`.
     let asked = std::env::args().skip(1).filter(|it| it != "--bench");
     let size = |text: String| {
         text.parse()
@@ -47,7 +53,7 @@ fn main() {
             .filter(|nodes| *nodes > 0 && nodes % STREAM == 0)
     };
     let mut sizes: Vec<usize> = asked
-        .map(|it| size(it).expect("sizes are multiples of 10"))
+        .map(|it| size(it).expect("sizes must be multiples of 10"))
         .collect();
     if sizes.is_empty() {
         sizes = vec![10, 100, 1_000];
@@ -80,7 +86,7 @@ fn name(number: usize) -> String {
     format!("n{number}")
 }
 
-/// The application of one of `nodes`. The `last` of them gets a new tag in the end.
+/// Runs the application of one node. The node `last` gets a new tag at the end of the run.
 async fn live(
     network: Network,
     number: usize,
@@ -99,7 +105,7 @@ async fn live(
     all.await.map(drop)
 }
 
-/// Waits until a node knows all others, and then the new tag of the `last`.
+/// Waits until the node has discovered all peers, and then until it sees the new tag of `last`.
 async fn watch(network: &Network, nodes: usize, last: PeerId, board: &Board) -> AppResult {
     let mut catalog = network.discovery().catalog_watch();
     catalog.wait_for(|it| it.peers_count() == nodes - 1).await?;
@@ -111,7 +117,7 @@ async fn watch(network: &Network, nodes: usize, last: PeerId, board: &Board) -> 
     Ok(())
 }
 
-/// Produces or consumes the stream of a node.
+/// Produces or consumes the node's stream.
 async fn stream(network: &Network, number: usize, board: &Board) -> AppResult {
     let (streams, id) = (network.streams(), format!("stream {}", number / STREAM));
     if number % STREAM == STREAM - 1 {
@@ -130,7 +136,7 @@ async fn stream(network: &Network, number: usize, board: &Board) -> AppResult {
     Ok(())
 }
 
-/// Writes to the map of a node, where it has one.
+/// Writes to the node's map, if the node is a member of one.
 async fn share(network: &Network, number: usize, board: &Board) -> AppResult {
     if number % GROUP_EVERY >= MEMBERS {
         return Ok(());
@@ -148,7 +154,8 @@ async fn share(network: &Network, number: usize, board: &Board) -> AppResult {
     Ok(())
 }
 
-/// Prints each figure as soon as it is known. `memory` is what the process took without any node, in KiB.
+/// Prints each result as soon as it is available. `memory` is the resident memory of the process
+/// before any node started, in KiB.
 async fn measure(control: Control, nodes: usize, board: Rc<Board>, memory: f64) {
     let reached = async |what: &str, count: &Cell<usize>, all: usize| {
         let begun = control.elapsed();
@@ -170,7 +177,7 @@ async fn measure(control: Control, nodes: usize, board: Rc<Board>, memory: f64) 
         ),
     )
     .await;
-    println!("  sent until then: {}", spread(sent(), 1.0, "kB"));
+    println!("  sent during startup: {}", spread(sent(), 1.0, "kB"));
 
     control.sleep(STEADY / 2).await;
     let (before, stopwatch) = (sent(), Stopwatch::start());
@@ -181,7 +188,7 @@ async fn measure(control: Control, nodes: usize, board: Rc<Board>, memory: f64) 
         .zip(before)
         .map(|(now, before)| now - before);
     println!(
-        "  sent from then on: {}",
+        "  sent in steady state: {}",
         spread(since.collect(), STEADY.as_secs_f64(), "kB/s")
     );
     println!(
@@ -192,11 +199,11 @@ async fn measure(control: Control, nodes: usize, board: Rc<Board>, memory: f64) 
 
     let last = board.last.take().expect("all nodes have started");
     let tagged = last.discovery().add_tags([Tag::from("new")]);
-    tagged.expect("the node runs");
+    tagged.expect("the node should be running");
     reached("each node knows of a new tag", &board.saw_change, nodes).await;
 }
 
-/// The mean and the largest traffic of the nodes, in thousands of bytes, divided by `per`.
+/// Formats the mean and maximum traffic per node, in kB divided by `per`.
 fn spread(bytes: Vec<u64>, per: f64, unit: &str) -> String {
     let mean = bytes.iter().sum::<u64>() as f64 / bytes.len() as f64 / 1e3 / per;
     let most = bytes.into_iter().max().unwrap_or(0) as f64 / 1e3 / per;

@@ -1,7 +1,8 @@
-//! How fast three consensus machines commit in one thread, without network and disk, and what a log costs.
+//! Benchmarks the commit throughput and log memory of three sans-IO Raft state machines in one
+//! thread, without network or disk.
 //!
-//! `cargo bench -p smalti-sim-tests --bench raft [-- SECONDS]` keeps so many commands of 64 bytes in flight
-//! at the leader, and counts those that have been applied there and answered.
+//! `cargo bench -p smalti-sim-tests --bench raft [-- SECONDS]` keeps a fixed number of 64-byte
+//! commands in flight at the leader, and counts the commands that the leader applies and completes.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant as Clock};
@@ -20,7 +21,7 @@ use smalti_consensus::{
 
 const COMMAND: [u8; 64] = [7; 64];
 const MEMBERS: usize = 3;
-/// Set for the processes that measure memory.
+/// The environment variable that marks a child process for measuring memory.
 const CHILD: &str = "SMALTI_BENCH_CHILD";
 
 /// Counts commands.
@@ -41,7 +42,7 @@ impl StateMachine for Counter {
 
     fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError> {
         let bytes: Option<[u8; 8]> = chunks.first().and_then(|it| it[..].try_into().ok());
-        let bytes = bytes.ok_or_else(|| RestoreError("it has not eight bytes".to_owned()))?;
+        let bytes = bytes.ok_or_else(|| RestoreError("expected eight bytes".to_owned()))?;
         self.0 = u64::from_le_bytes(bytes);
         Ok(())
     }
@@ -57,7 +58,7 @@ fn peer(member: usize) -> PeerId {
     PeerId::from_bytes([member as u8 + 1; 32])
 }
 
-/// The members, with what is on its way to each.
+/// The members and their undelivered messages.
 struct Group {
     now: Instant,
     members: Vec<GroupMachine<Counter>>,
@@ -78,7 +79,7 @@ impl Group {
             };
             let rng = ChaCha8Rng::seed_from_u64(n as u64);
             GroupMachine::new(now, identity, config.clone(), None, Counter::default(), rng)
-                .expect("nothing is restored")
+                .expect("failed to create the member")
         };
         let mut group = Self {
             now,
@@ -113,7 +114,7 @@ impl Group {
         }
     }
 
-    /// Every member takes what has come for it, and then sends. `false` where nothing was sent.
+    /// Delivers each member's inbox and routes its output. Returns `false` if nothing was sent.
     fn turn(&mut self) -> bool {
         let before = self.messages;
         for n in 0..MEMBERS {
@@ -139,7 +140,7 @@ impl Group {
 
 fn commits(in_flight: u64, seconds: f64) {
     let mut group = Group::new(&Config::default());
-    let leader = group.leader().expect("there is one");
+    let leader = group.leader().expect("the group should have a leader");
     let command = Bytes::from_static(&COMMAND);
     let (mut called, mut elapsed) = (0, 0.0);
     let begun = Clock::now();
@@ -152,7 +153,7 @@ fn commits(in_flight: u64, seconds: f64) {
             }
             group.turn();
         }
-        // Time passes as it does, so that heartbeats are part of it.
+        // Follow real time, so that the measurement includes heartbeats.
         elapsed = begun.elapsed().as_secs_f64();
         group.now = Instant::ZERO + Duration::from_secs(60) + begun.elapsed();
         group.tick();
@@ -168,12 +169,12 @@ fn memory(in_flight: u64, commands: u64) {
         .with_log_window(u64::MAX)
         .with_snapshot_bytes(u64::MAX);
     let mut group = Group::new(&config);
-    let leader = group.leader().expect("there is one");
+    let leader = group.leader().expect("the group should have a leader");
     let before = resident();
     let mut called = 0;
     while group.completed < commands {
         while called < (group.completed + in_flight).min(commands) {
-            // Each with bytes of its own, as from a network.
+            // Allocate each command separately, as if it had arrived from the network.
             let call = Input::Execute(CallId(called), Bytes::copy_from_slice(&COMMAND));
             group.members[leader].handle(group.now, call);
             called += 1;
@@ -184,7 +185,7 @@ fn memory(in_flight: u64, commands: u64) {
     println!("{in_flight:>9}  {:>10.1} MiB", bytes as f64 / 1_048_576.0);
 }
 
-/// Bytes of this process in memory.
+/// Returns the resident memory of this process, in bytes.
 fn resident() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
@@ -204,15 +205,15 @@ fn main() {
     for in_flight in [1, 64, 256, 1_024, 16_384] {
         commits(in_flight, seconds);
     }
-    println!("\nthe logs of the three, which share the commands' bytes, for a million commands");
+    println!("\nmemory of the three logs for a million commands (the logs share the commands' bytes)");
     println!("in flight      memory");
     for in_flight in ["1", "1024"] {
-        // In a process of its own: memory that an allocator keeps would not be counted.
-        let program = std::env::current_exe().expect("this program is a file");
+        // Use a new process, because memory reused by the allocator would not be counted.
+        let program = std::env::current_exe().expect("failed to locate this binary");
         let child = std::process::Command::new(program)
             .arg(in_flight)
             .env(CHILD, "1")
             .status();
-        assert!(child.is_ok_and(|status| status.success()), "it failed");
+        assert!(child.is_ok_and(|status| status.success()), "the child process failed");
     }
 }

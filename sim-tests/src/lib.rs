@@ -1,7 +1,7 @@
-//! Seeded scenarios over whole Smalti clusters, and the campaign command that runs them.
+//! Seeded simulation scenarios for Smalti clusters, and the `campaign` command that runs them.
 //!
-//! A [`Scenario`] is a cluster, what happens to it, and what must hold then and afterwards, all of
-//! it a function of one seed.
+//! A [`Scenario`] defines a cluster, a workload with faults, and the invariants that must hold
+//! during and after the run. Each run is a deterministic function of its seed.
 
 pub mod cluster;
 pub mod collections;
@@ -18,7 +18,7 @@ pub mod versions;
 use smalti_sim::Coverage;
 use smalti_sim::campaign::{Nodes, Options, Outcome, Scenario};
 
-/// All scenarios, in the order in which they are listed.
+/// All scenarios, in listing order.
 pub static SCENARIOS: &[&dyn Scenario] = &[
     &cluster::Converges,
     &cluster::Churn,

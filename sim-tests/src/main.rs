@@ -1,4 +1,4 @@
-//! Runs seeded scenarios: `campaign --help` says how.
+//! Runs seeded scenarios. See `campaign --help` for usage.
 
 use std::io;
 use std::process::ExitCode;
@@ -8,10 +8,10 @@ use smalti_sim::campaign::{self, exit_code, run_with_output};
 use smalti_sim_tests::SCENARIOS;
 use smalti_sim_tests::mutants::{Mutants, mutants};
 
-/// Runs seeded scenarios over whole clusters, in simulation.
+/// Run seeded cluster scenarios in simulation
 ///
-/// A run is a function of its seed: what fails once fails again when it is replayed. The exit code
-/// is 0 where no seed failed, 1 where one did, and 2 where the arguments make no sense.
+/// A run is a deterministic function of its seed, so every failure can be replayed. The exit code
+/// is 0 if all seeds passed, 1 if a seed failed, and 2 if the arguments are invalid.
 #[derive(Debug, Parser)]
 #[command(name = "campaign", version, max_term_width = 100)]
 struct Arguments {
@@ -23,11 +23,11 @@ struct Arguments {
 enum Command {
     #[command(flatten)]
     Campaign(campaign::Command),
-    /// Breaks the rules of the protocol one by one, and looks whether a scenario notices.
+    /// Check that the scenarios detect deliberate bugs
     ///
-    /// Prints for each
-    /// rule from how many starts it was noticed, and after how many seeds; then runs the same seeds
-    /// with all rules in force.
+    /// Disables the protocol's safety rules one at a time. For each rule, prints how many starting
+    /// seeds led to a detection and how many seeds that required. Then runs the same seeds with all
+    /// rules enabled.
     Mutants(Mutants),
 }
 

@@ -1,24 +1,29 @@
-//! Processes that a test starts, hears and kills.
+//! Child processes that a test starts, reads from and kills.
 
 use std::io::{self, BufRead, BufReader, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread::JoinHandle;
 
-/// A process that the test has started. When this is dropped it is killed, by its own id, and all was heard that it has said.
+/// A child process of a test.
+///
+/// Dropping it kills the process by its id and waits until all of its output has been read.
 #[derive(Debug)]
 pub struct Process {
     child: Child,
-    /// Hears it.
+    /// The thread that reads standard output.
     listener: Option<JoinHandle<()>>,
 }
 
 impl Process {
-    /// Starts `command`, in a process group of its own, so that Ctrl-C reaches the test alone. Each line of its
-    /// standard output goes to `hear` until that gives `false`. A line without its end was not said.
+    /// Starts `command` in a new process group, so that Ctrl-C only reaches the test.
+    ///
+    /// Each line of standard output is passed to `hear` until `hear` returns `false`. An
+    /// unterminated last line is discarded.
     ///
     /// # Errors
-    /// Where it cannot be started.
+    ///
+    /// Fails if the process cannot be started.
     pub fn start(
         command: &mut Command,
         mut hear: impl FnMut(&str) -> bool + Send + 'static,
@@ -42,21 +47,23 @@ impl Process {
         Ok(process)
     }
 
-    /// Writes a line to its standard input, which must be piped.
+    /// Writes a line to standard input, which must be piped.
     ///
     /// # Errors
-    /// Where it has ended.
+    ///
+    /// Fails if the process has exited.
     pub fn say(&mut self, line: &str) -> io::Result<()> {
         let input = self.child.stdin.as_mut().ok_or(io::ErrorKind::BrokenPipe)?;
         input.write_all(format!("{line}\n").as_bytes())
     }
 
-    /// Sends it the signal with this name, such as `TERM`.
+    /// Sends the signal with the given name, such as `TERM`.
     ///
     /// # Errors
-    /// Where it has ended.
+    ///
+    /// Fails if the process has exited.
     pub fn signal(&self, name: &str) -> io::Result<()> {
-        // The shell has it built in. The id is no other process's before this one was waited for.
+        // `kill` is a shell builtin. The id cannot be reused until this process has been reaped.
         let kill = format!("kill -{name} {}", self.child.id());
         let status = Command::new("sh").args(["-c", &kill]).status()?;
         if !status.success() {
@@ -71,10 +78,11 @@ impl Process {
         let _ = self.child.kill();
     }
 
-    /// How it has ended, if it has.
+    /// Returns the exit status, or `None` if the process is still running.
     ///
     /// # Errors
-    /// Where the system does not tell.
+    ///
+    /// Fails if the operating system cannot report the status.
     pub fn ended(&mut self) -> io::Result<Option<ExitStatus>> {
         self.child.try_wait()
     }

@@ -1,4 +1,5 @@
-//! The campaign command as a process: every scenario, few seeds, and the same trace each time.
+//! Runs the `campaign` binary with a few seeds per scenario, and checks that traces are
+//! deterministic.
 
 use std::process::{Command, Output};
 
@@ -18,14 +19,13 @@ fn text(output: &Output) -> String {
     )
 }
 
-/// Runs a scenario over the seeds, with so few nodes that it does not take long, and expects no
-/// failure.
+/// Runs a scenario for `seeds` with few nodes, and asserts that all seeds pass.
 fn passes(scenario: &str, nodes: &str, seeds: &str) {
     let output = campaign(&["run", scenario, "--nodes", nodes, "--seeds", seeds]);
     assert!(output.status.success(), "{}", text(&output));
 }
 
-/// Replays a seed in two processes and expects the same of both.
+/// Replays a seed in two processes, and asserts that the outputs are identical.
 fn is_the_same_in_two_processes(scenario: &str, nodes: &str) {
     let arguments = [
         "replay", scenario, "--seed", "5", "--nodes", nodes, "--faults",
@@ -130,7 +130,7 @@ fn an_unknown_scenario_is_refused_with_a_list_of_those_there_are() {
     assert_eq!(output.status.code(), Some(2));
     let text = text(&output);
     assert!(
-        text.contains("no scenario 'overlay-scales'") && text.contains("streams-deliver"),
+        text.contains("unknown scenario 'overlay-scales'") && text.contains("streams-deliver"),
         "{text}"
     );
 }

@@ -1,5 +1,7 @@
-//! Nodes behind simulated routers that translate addresses: they reach each other through a relay, and straight where the routers allow it. Each test runs over the transport of
-//! the simulator, and with fewer seeds over production's QUIC.
+//! Nodes behind simulated NATs connect through a relay, and directly if hole punching succeeds.
+//!
+//! The tests run over the simulator's transport and, with fewer seeds, over the production QUIC
+//! stack.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -16,27 +18,29 @@ use smalti_sim::{AppResult, Control, Nat, Simulation, check};
 
 const NUMBERS: StoreId = unique_id!("numbers");
 const RELAYS: [&str; 2] = ["relay", "second relay"];
-/// Hosts that write, behind routers of these kinds: the first and the last reach each other by a relay alone.
+/// The writing hosts and their NAT types. The first and the last can only communicate through a
+/// relay.
 const HOSTS: [(&str, Nat); 3] = [
     ("a", Nat::Symmetric),
     ("b", Nat::PortRestricted),
     ("c", Nat::Symmetric),
 ];
 
-/// Says every half second that its host is there.
+/// A heartbeat that each host sends every 500 ms.
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 struct Beat(usize);
 
-/// Pairs of hosts of which the second has heard the first.
+/// The pairs of sender and receiver between which a heartbeat has been delivered.
 type Heard = Rc<RefCell<BTreeSet<(usize, usize)>>>;
 
-/// Checks a simulation over the transport of the simulator, and then over QUIC.
+/// Checks a simulation over the simulator's transport and then over QUIC.
 fn at_both_depths(simulation: impl Fn(u64) -> Simulation + Sync) {
     check(5, &simulation);
     check(1, |seed| simulation(seed).over_quic());
 }
 
-/// Hosts that all hear each other, one for each of `nats`, and one called `relay` that relays.
+/// Returns a simulation with a host named `relay`, and with one host for each of `nats` that
+/// exchanges heartbeats with the others.
 fn beating(seed: u64, nats: &[Option<Nat>], heard: &Heard) -> Simulation {
     let simulation = Simulation::new(seed).duration(Duration::from_secs(120));
     let mut simulation = simulation.service_with(
@@ -61,7 +65,7 @@ fn beating(seed: u64, nats: &[Option<Nat>], heard: &Heard) -> Simulation {
                     .build()?;
                 let clock = network.clock();
                 loop {
-                    // Nobody may be there yet.
+                    // The producer may not have subscribers yet.
                     let _ = producer.try_send(Beat(place));
                     let next = clock.now() + Duration::from_millis(500);
                     let left = || next.since(clock.now());
@@ -91,7 +95,8 @@ fn hosts_behind_all_kinds_of_routers_hear_each_other_and_most_need_no_relay() {
         wanted.collect::<BTreeSet<_>>()
     };
     let all = pairs(&|_, _| true);
-    // The other port of a symmetric one is known to nobody whom it has not sent to.
+    // A symmetric NAT uses a new port for each destination, so only that destination learns the
+    // port.
     let is_strict = |nat| matches!(nat, Some(Symmetric | PortRestricted));
     let is_straight = |a, b| {
         let is_symmetric = a == Some(Symmetric) || b == Some(Symmetric);
@@ -106,7 +111,7 @@ fn hosts_behind_all_kinds_of_routers_hear_each_other_and_most_need_no_relay() {
             async move {
                 heard.borrow_mut().clear();
                 control.wait_until(|| *heard.borrow() == all).await;
-                // Time to find the straight ways.
+                // Allow time for hole punching.
                 control.sleep(Duration::from_secs(10)).await;
                 control.crash("relay");
                 control.sleep(Duration::from_secs(15)).await;
@@ -118,7 +123,8 @@ fn hosts_behind_all_kinds_of_routers_hear_each_other_and_most_need_no_relay() {
     });
 }
 
-/// Hosts behind these routers are heard again after `strike` has come over each of them.
+/// Asserts that hosts behind `nats` exchange heartbeats again after `strike` has been applied to
+/// each of them.
 fn are_heard_again(nats: [Option<Nat>; 3], strike: fn(&Control, &'static str)) {
     at_both_depths(|seed| {
         let heard = Heard::default();
@@ -182,12 +188,12 @@ fn a_host_is_dialled_where_relays_see_it() {
     simulation.run().unwrap();
 }
 
-/// Asks the one host that is no relay about itself, once, as soon as it is in the catalog.
+/// Inspects the only peer that is not a relay, once, as soon as it appears in the catalog.
 async fn ask_at_once(network: Network, relay: PeerId, answers: Rc<Cell<usize>>) -> AppResult {
     let mut catalog = network.discovery().catalog_watch();
     let catalog = catalog.wait_for(|it| it.peers_count() == 2).await?;
     let mut peers = catalog.peers().map(|peer| *peer.id());
-    let other = peers.find(|id| *id != relay).ok_or("there is no other")?;
+    let other = peers.find(|id| *id != relay).ok_or("there is no other peer")?;
     network.inspect(other).await?;
     answers.set(answers.get() + 1);
     std::future::pending().await
@@ -210,22 +216,23 @@ fn hosts_that_start_together_reach_each_other_at_the_first_try() {
             async move { control.wait_until(|| answers.get() == 2).await }
         })
     };
-    // Only some seeds have the relays of a host announced after it is first dialled through them.
+    // Only with some seeds does a host announce its relays after it is first dialled through them.
     check(40, simulation);
     check(1, |seed| simulation(seed).over_quic());
 }
 
-/// What the hosts of a run tell each other past the network.
+/// The state that the hosts of a run share outside the network.
 #[derive(Default)]
 struct Written {
     acknowledged: BTreeSet<u32>,
-    /// Nothing more is written: all that was is looked for.
+    /// Whether writing has ended and the hosts should verify their contents.
     is_over: bool,
-    /// The hosts that have all of it.
+    /// The hosts that have all acknowledged writes.
     complete: BTreeSet<usize>,
 }
 
-/// Writes numbers to a set until it is over, and looks then whether all that was acknowledged to anybody is there.
+/// Inserts numbers into a set until writing ends, then checks that the set has all acknowledged
+/// writes of all hosts.
 async fn write(network: Network, place: usize, written: Rc<RefCell<Written>>) -> AppResult {
     let numbers = Set::<u32>::builder(&network, NUMBERS)
         .online_writer()
@@ -234,7 +241,7 @@ async fn write(network: Network, place: usize, written: Rc<RefCell<Written>>) ->
         if written.borrow().is_over {
             break;
         }
-        // What becomes of one whose outcome is not known does not matter.
+        // Writes with an unknown outcome are not checked.
         if numbers.insert(number).await.is_ok() {
             written.borrow_mut().acknowledged.insert(number);
         }
@@ -319,7 +326,7 @@ fn the_second_relay_takes_over_from_the_first() {
                 control.crash(relay);
                 heard.borrow_mut().clear();
                 control.wait_until(|| heard.borrow().len() == 2).await;
-                // Until the connections through it would have timed out.
+                // Wait until connections through the crashed relay would have timed out.
                 control.sleep(Duration::from_secs(15)).await;
                 heard.borrow_mut().clear();
                 control.wait_until(|| heard.borrow().len() == 2).await;

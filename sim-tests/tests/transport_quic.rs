@@ -10,7 +10,7 @@ fn world() -> World {
     World {
         runtime: Arc::new(|| Arc::new(QuicRuntime::new())),
         listen: vec![SocketAddr::from((Ipv4Addr::LOCALHOST, 0))],
-        // The discard service, which no machine has had for long.
+        // The port of the obsolete discard service, on which nothing listens.
         nobody: SocketAddr::from((Ipv4Addr::LOCALHOST, 9)),
     }
 }

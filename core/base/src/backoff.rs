@@ -1,4 +1,4 @@
-//! How long to wait before the next attempt.
+//! Exponential backoff for retries.
 
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
@@ -6,12 +6,26 @@ use serde::Deserialize;
 
 use crate::time::Duration;
 
-/// Delays between attempts that fail: each twice the one before, up to a cap, every one shortened by a random
-/// part so that those who failed together do not come back together.
+/// An exponential backoff with jitter.
+///
+/// The delay doubles after each failed attempt, up to a maximum. Each delay is shortened by a
+/// random amount, so that nodes that failed simultaneously do not retry simultaneously. The default
+/// starts at 100 ms, has a maximum of 5 s and a jitter of 0.5.
 ///
 /// In a configuration file, a backoff has the fields `first`, `max` and `jitter`.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub mod streams { pub use smalti_base::backoff::*; } }
+/// use std::time::Duration;
+///
+/// use smalti::streams::Backoff;
+///
+/// let backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2), 0.5).unwrap();
+/// assert_eq!(backoff.max(), Duration::from_secs(2));
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
-#[serde(try_from = "Fields")]
+#[serde(try_from = "UncheckedBackoff")]
 pub struct Backoff {
     first: Duration,
     max: Duration,
@@ -21,7 +35,7 @@ pub struct Backoff {
 /// The fields of a [`Backoff`] before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Fields {
+struct UncheckedBackoff {
     #[serde(with = "humantime_serde")]
     first: Duration,
     #[serde(with = "humantime_serde")]
@@ -29,37 +43,39 @@ struct Fields {
     jitter: f64,
 }
 
-impl TryFrom<Fields> for Backoff {
+impl TryFrom<UncheckedBackoff> for Backoff {
     type Error = BackoffError;
 
-    fn try_from(fields: Fields) -> Result<Self, BackoffError> {
+    fn try_from(fields: UncheckedBackoff) -> Result<Self, BackoffError> {
         Self::new(fields.first, fields.max, fields.jitter)
     }
 }
 
-/// A backoff that cannot be.
+/// The error returned by [`Backoff::new`] for invalid parameters.
 #[derive(Clone, Copy, Debug, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackoffError {
-    /// The first delay is zero, or above the cap.
-    #[error("the first delay ({first:?}) must be above zero and no longer than the cap ({max:?})")]
+    /// The first delay is zero or exceeds the maximum delay.
+    #[error("the first delay ({first:?}) must be greater than zero and at most the maximum ({max:?})")]
     Delays {
         /// The first delay.
         first: Duration,
-        /// The cap.
+        /// The maximum delay.
         max: Duration,
     },
-    /// The jitter is no share of the delay.
-    #[error("the jitter ({0}) must lie between 0 and 1")]
+    /// The jitter is not between 0 and 1.
+    #[error("the jitter ({0}) must be between 0 and 1")]
     Jitter(f64),
 }
 
 impl Backoff {
-    /// Delays from `first` on, doubled at each failure and never above `max`, of which a random part up to
-    /// `jitter` (0 to 1) is taken away.
+    /// Creates a backoff whose delay starts at `first` and doubles after each failure, up to `max`.
+    ///
+    /// Each delay is reduced by a random fraction of at most `jitter`.
     ///
     /// # Errors
-    /// [`BackoffError`] where the arguments fit no such delays.
+    /// - [`BackoffError::Delays`] if `first` is zero or greater than `max`.
+    /// - [`BackoffError::Jitter`] if `jitter` is not between 0 and 1.
     pub fn new(first: Duration, max: Duration, jitter: f64) -> Result<Self, BackoffError> {
         if first.is_zero() || first > max {
             return Err(BackoffError::Delays { first, max });
@@ -70,7 +86,7 @@ impl Backoff {
         Ok(Self { first, max, jitter })
     }
 
-    /// The longest delay.
+    /// Returns the maximum delay.
     #[must_use]
     pub const fn max(&self) -> Duration {
         self.max
@@ -112,7 +128,8 @@ impl Backoff {
 }
 
 impl Default for Backoff {
-    /// From 100 ms to 5 s, jitter 0.5: a producer that comes back is found again within seconds.
+    /// Returns a backoff from 100 ms to 5 s with a jitter of 0.5, so that a consumer reconnects to
+    /// a restarted producer within seconds.
     fn default() -> Self {
         Self {
             first: Duration::from_millis(100),

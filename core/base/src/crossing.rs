@@ -1,33 +1,39 @@
-//! Which of several connections, or links, to one peer is used.
+//! Tie-breaking between duplicate connections or links to one peer, such as simultaneous dials.
 
 use crate::id::{Incarnation, PeerId};
 use crate::wire::Side;
 
-/// What decides between two connections, or two links.
+/// The properties of a connection or link that break a tie.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Candidate {
     /// The incarnation of the peer.
     pub incarnation: Incarnation,
-    /// This node's end of it.
+    /// This node's side of the connection.
     pub side: Side,
 }
 
-/// What becomes of the connection in use when another one of the same peer and protocol is there.
+/// The outcome of a tie between the current connection and a new one with the same peer and
+/// protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// The new one is used. The old one takes no new streams and closes when its own have ended.
+    /// Use the new connection. The old connection accepts no new streams and closes when its open
+    /// streams have ended.
     RetireOld,
-    /// The old one stays in use. The new one takes no new streams and closes when its own have ended.
+    /// Continue to use the old connection. The new connection accepts no new streams and closes
+    /// when its open streams have ended.
     RetireNew,
-    /// The old one belongs to a former run of the peer: it is closed at once.
+    /// Close the old connection immediately, because it belongs to a previous incarnation of the
+    /// peer.
     CloseOld,
 }
 
-/// Decides which connection is used; both ends decide alike, in whatever order they see them.
+/// Decides which connection to use. Both ends reach the same result, regardless of the order in
+/// which they see the connections.
 ///
-/// - Another incarnation: the peer has restarted, and the old connection leads nowhere.
-/// - The same dialer twice: it would not have dialled again if it still had the first.
-/// - Crossing dials: the one dialled by the smaller peer id stays.
+/// - If the incarnations differ, the peer has restarted and the old connection is dead.
+/// - If the same node dialed twice, the new connection wins. The dialer would not have dialed again
+///   if it still had the first connection.
+/// - If both nodes dialed simultaneously, the connection dialed by the smaller peer id wins.
 pub fn decide(us: PeerId, peer: PeerId, old: Candidate, new: Candidate) -> Verdict {
     if old.incarnation != new.incarnation {
         return Verdict::CloseOld;

@@ -21,7 +21,8 @@ use crate::time::{Duration, Instant};
 const PROBE_AFTER: u32 = 2;
 /// The number of empty samples that is always considered normal.
 const GAP_MIN: u32 = 2;
-/// A longer gap is an outage, which says nothing about the quality of the link.
+/// The longest gap that is recorded. A longer gap is an outage, which does not reflect the quality
+/// of the link.
 const GAP_MAX: u32 = 40;
 /// The maximum number of empty samples before a suspicion.
 const PATIENCE_MAX: u32 = 20;

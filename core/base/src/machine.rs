@@ -1,26 +1,29 @@
-//! The one shape of every protocol.
+//! The interface that every sans-IO protocol implements.
 
 use crate::time::Instant;
 
-/// A protocol as a value: it owns its state and performs no I/O, never blocks, and reads neither clock
-/// nor randomness on its own.
+/// A sans-IO state machine, which owns its state, performs no I/O, never blocks, and reads neither
+/// a clock nor a source of randomness.
 ///
-/// The driver's contract, for the executor, the simulator and the fuzzers alike:
+/// Every driver (the async worker, the simulator and the fuzzers) runs the following loop:
 ///
-/// 1. call [`handle`](Self::handle) with something that happened, or
-///    [`handle_timeout`](Self::handle_timeout) once the deadline has come;
-/// 2. drain [`poll_output`](Self::poll_output) until it gives `None`, carrying out each output in order;
-/// 3. ask [`poll_timeout`](Self::poll_timeout) how long it may wait, and wait for that or an input.
+/// 1. Call [`handle`](Self::handle) with an input, or [`handle_timeout`](Self::handle_timeout) when
+///    the deadline is reached.
+/// 2. Call [`poll_output`](Self::poll_output) until it returns `None`, and execute the outputs in
+///    order.
+/// 3. Get the next deadline from [`poll_timeout`](Self::poll_timeout), and wait for that deadline
+///    or an input.
 ///
-/// Nothing may be handled between two outputs of one drain, except that a crash may fall there: a
-/// machine that needs something durable before something is sent emits the first and keeps back the
-/// second until it is told that the first is done.
+/// The driver must not pass an input while it drains the outputs, but the node may crash between
+/// any two outputs. If a write must be durable before a message is sent, the state machine must
+/// therefore emit the write and withhold the message until the write is acknowledged.
 ///
+/// # Examples
 /// ```
 /// use smalti_base::Machine;
 /// use smalti_base::time::{Duration, Instant};
 ///
-/// /// Answers every ping, and says so when there was none for a second.
+/// /// Replies to every ping, and reports a timeout after one second without a ping.
 /// struct Echo { deadline: Instant, output: Option<&'static str> }
 ///
 /// impl Machine for Echo {
@@ -33,11 +36,11 @@ use crate::time::Instant;
 ///     fn handle_timeout(&mut self, now: Instant) {
 ///         if now >= self.deadline {
 ///             self.deadline = Instant::FAR_FUTURE;
-///             self.output = Some("silence");
+///             self.output = Some("timeout");
 ///         }
 ///     }
 ///     fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
-///         (self.deadline < Instant::FAR_FUTURE).then_some((self.deadline, "silence"))
+///         (self.deadline < Instant::FAR_FUTURE).then_some((self.deadline, "ping timeout"))
 ///     }
 ///     fn poll_output(&mut self) -> Option<&'static str> { self.output.take() }
 ///     fn check_invariants(&self) {}
@@ -49,31 +52,33 @@ use crate::time::Instant;
 /// assert_eq!(echo.poll_output(), None);
 /// let (deadline, _reason) = echo.poll_timeout().unwrap();
 /// echo.handle_timeout(deadline);
-/// assert_eq!(echo.poll_output(), Some("silence"));
+/// assert_eq!(echo.poll_output(), Some("timeout"));
 /// ```
 pub trait Machine {
-    /// All that can happen to it: a message, a request, a reply of the disk.
+    /// An event to process, such as a message, a request or a completed disk write.
     type Input;
-    /// All that it wants done: send, persist, apply, report.
+    /// An action for the driver to execute, such as sending, persisting, applying or reporting.
     type Output;
 
-    /// Takes note of `input`, which happened at `now`. `now` never decreases from call to call.
+    /// Processes `input`, which occurred at `now`. The value of `now` never decreases between
+    /// calls.
     fn handle(&mut self, now: Instant, input: Self::Input);
 
-    /// Does what has become due at `now`; a call before the deadline does nothing.
+    /// Processes the timeouts that are due at `now`. A call before the deadline has no effect.
     fn handle_timeout(&mut self, now: Instant);
 
-    /// When [`handle_timeout`](Self::handle_timeout) is to be called, and why (for logs and traces).
+    /// Returns the next deadline for [`handle_timeout`](Self::handle_timeout), with a reason for
+    /// logs and traces.
     #[must_use]
     fn poll_timeout(&self) -> Option<(Instant, &'static str)>;
 
-    /// The next thing to do. Drained after every call that takes `&mut self`.
+    /// Returns the next output. The driver drains the outputs after every input and timeout.
     #[must_use]
     fn poll_output(&mut self) -> Option<Self::Output>;
 
-    /// Panics where an invariant of the machine does not hold.
+    /// Panics if an invariant of the state machine is violated.
     ///
-    /// Called by the simulator after each step: its cost is bounded by what the step touched, and full
-    /// scans run only now and then.
+    /// The simulator calls this method after each step. Its cost should be proportional to the
+    /// state that the step has changed, with only occasional full scans.
     fn check_invariants(&self);
 }

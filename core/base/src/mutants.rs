@@ -157,7 +157,7 @@ pub enum Mutant {
 
 #[cfg(feature = "testing")]
 impl Mutant {
-    /// All of them, with the rule that each breaks.
+    /// All mutants, each with the rule that it violates.
     pub const ALL: &'static [(Self, &'static str)] = &[
         (
             Self::VoteNotPersisted,
@@ -177,32 +177,32 @@ impl Mutant {
         ),
         (
             Self::VoteForShorterLog,
-            "a vote goes only to a log at least as good as the voter's",
+            "a vote is granted only to a candidate whose log is at least as up to date",
         ),
-        (Self::ForgetVoteAtRestart, "a vote outlives a restart"),
+        (Self::ForgetVoteAtRestart, "a vote survives a restart"),
         (
             Self::StaleLeaderServesReads,
-            "a strong read needs a majority that still follows the leader",
+            "a strong read requires a majority that still follows the leader",
         ),
         (
             Self::ReadIndexWithoutConfirmation,
-            "a read is confirmed by a round sent after it came",
+            "a read is confirmed by a heartbeat round that starts after the read arrives",
         ),
         (
             Self::ReadBeforeOwnTermCommitted,
-            "a new leader answers no read before an entry of its term has committed",
+            "a new leader serves no read before an entry of its term has committed",
         ),
         (
             Self::ConfigurationBeforeOwnTermCommitted,
-            "voters change only once an entry of the leader's term has committed",
+            "voters change only after an entry of the leader's term has committed",
         ),
         (
             Self::TwoConfigurationsAtOnce,
-            "voters change only once the change before has committed",
+            "voters change only after the previous change has committed",
         ),
         (
             Self::ConfigurationInForceOnCommit,
-            "a change of voters is in force when it is appended",
+            "a configuration change takes effect when it is appended",
         ),
         (
             Self::SnapshotOverNewerLog,
@@ -210,19 +210,19 @@ impl Mutant {
         ),
         (
             Self::TruncateBelowCommit,
-            "nothing committed is ever cut from the log",
+            "committed entries are never truncated",
         ),
         (
             Self::AppliedTwice,
-            "a command applied before is not applied again",
+            "a command is applied at most once",
         ),
         (
             Self::GapAccepted,
-            "a command is applied only after the one before it in its session",
+            "a command is applied only after its predecessor in the session",
         ),
         (
             Self::SessionImplicit,
-            "a session is opened by its own entry alone",
+            "a session is opened only by its own log entry",
         ),
         (
             Self::FetchedAcknowledged,
@@ -230,7 +230,7 @@ impl Mutant {
         ),
         (
             Self::UncommittedServed,
-            "only committed entries are served to others",
+            "only committed entries are served to peers",
         ),
         (
             Self::GenerationIgnored,
@@ -238,20 +238,20 @@ impl Mutant {
         ),
         (
             Self::GenerationWithoutFreshBytes,
-            "each creation has fresh random bytes",
+            "each new generation has fresh random bytes",
         ),
         (
             Self::IncarnationIgnored,
             "votes and acknowledgements belong to one incarnation of a peer",
         ),
-        (Self::LearnerCounted, "only voters count"),
+        (Self::LearnerCounted, "only voters count towards a quorum"),
         (
             Self::PromotedLearnerRefusesVote,
-            "the candidate's configuration says who votes",
+            "the candidate's configuration determines the voters",
         ),
         (
             Self::ThreeDemotedToTwo,
-            "a demotion leaves three voters or more",
+            "a demotion leaves at least three voters",
         ),
         (
             Self::AbstainWhenBehind,
@@ -259,15 +259,15 @@ impl Mutant {
         ),
         (
             Self::LearnerNeverStands,
-            "a learner whose log keeps others from being elected stands itself",
+            "a learner whose log blocks all other candidates starts an election",
         ),
         (
             Self::FailedSyncRetried,
-            "after a failed sync nothing is promised until a restart",
+            "after a failed sync, nothing is acknowledged until a restart",
         ),
         (
             Self::NoPreviousTermCheck,
-            "entries follow an entry of the same index and term",
+            "appended entries must follow an entry with a matching index and term",
         ),
         (
             Self::StaleVotesCounted,
@@ -275,7 +275,7 @@ impl Mutant {
         ),
         (
             Self::SessionsLostInSnapshot,
-            "a snapshot holds the sessions",
+            "a snapshot includes the sessions",
         ),
         (
             Self::JointCommitByNewVoters,
@@ -307,7 +307,7 @@ impl Mutant {
         ),
         (
             Self::LeaversNotReplaced,
-            "a voter that leaves is replaced first, where a learner has caught up",
+            "a leaving voter is replaced first if a learner has caught up",
         ),
         (
             Self::PreferenceNotAnnounced,
@@ -323,7 +323,7 @@ impl Mutant {
         ),
         (
             Self::SilentLeaderNotMissed,
-            "a leader whose node falls silent is missed at once, also where it sleeps",
+            "a follower reacts immediately if its leader is suspected, even in a quiescent group",
         ),
         (
             Self::RecoveryUnconfirmed,
@@ -375,11 +375,11 @@ impl Mutant {
         ),
         (
             Self::AppliedBehindSeal,
-            "no command is applied behind the entry that ends its generation",
+            "no command is applied after the entry that seals its generation",
         ),
         (
             Self::ReadWhileSealed,
-            "no strong read is answered in a generation that has ended",
+            "a sealed generation serves no strong read",
         ),
         (
             Self::SealNotRevalidated,
@@ -387,15 +387,15 @@ impl Mutant {
         ),
         (
             Self::SealedForEver,
-            "a generation that no other takes in goes on",
+            "a sealed generation is reopened if no other generation admits its members",
         ),
         (
             Self::LeavesBeforeCommit,
-            "a member leaves its generation only once its end is committed",
+            "a member leaves its generation only after the seal is committed",
         ),
         (
             Self::LeavesThoughReopened,
-            "a member that has acknowledged that its generation goes on stays in it",
+            "a member that has acknowledged the reopening of its generation stays in it",
         ),
         (
             Self::LeavesWithLosingState,
@@ -447,131 +447,134 @@ impl Mutant {
         ),
         (
             Self::RecoveryWithoutProof,
-            "a group is recovered by itself only where it is proved that nobody can go on",
+            "a group recovers automatically only with proof that the old generation cannot \
+             continue",
         ),
         (
             Self::PromiseBroken,
-            "who takes part in a recovery does nothing more for the generation before",
+            "a participant in a recovery no longer acts for the previous generation",
         ),
         (
             Self::WordOfOthers,
-            "who goes over without its state has given its word with those by whose word it was created",
+            "a member switches generation without returning its state only if it made its \
+             promise with the creators of that generation",
         ),
         (
             Self::RecoveryFromAnyLog,
-            "a group is recovered from the best log that is left",
+            "a group is recovered from the most up-to-date surviving log",
         ),
         (
             Self::RunsByNumberAlone,
-            "a run that comes after one that was heard of says that its store has had that one",
+            "a restarted member must list its last known run among the recent runs of its store",
         ),
         (
             Self::VoteForRolledBack,
-            "who is known to have been rolled back is not voted for",
+            "a member that is known to have been rolled back receives no votes",
         ),
         (
             Self::SuspicionEndsWithTerm,
-            "what a leader has found to be rolled back it does not count in later terms either",
+            "a leader does not count a rolled-back member in later terms either",
         ),
         (
             Self::DefaultHashedOrder,
-            "the same seed is the same run: no order comes from a default-hashed map",
+            "a seed determines the run, so no order depends on a randomly seeded hash map",
         ),
         (
             Self::CompactBeyondDurableSnapshot,
-            "the log is dropped only up to a durable snapshot",
+            "the log is compacted only up to a durable snapshot",
         ),
         (
             Self::ReadBeforeApplied,
-            "a strong read is answered once the state has come to its index",
+            "a strong read is served only after its read index has been applied",
         ),
         (
             Self::WriteTakenForDurable,
-            "a write is durable once the store says so",
+            "a write is durable only after the store has acknowledged it",
         ),
         (
             Self::UnknownRejected,
-            "a command that may have been applied is not said to be rejected",
+            "a command that may have been applied is not reported as rejected",
         ),
         (
             Self::TimedOutUndecided,
-            "a command has timed out once the group has decided so",
+            "a command is reported as timed out only after the group has decided so",
         ),
         (
             Self::OutcomeBeforeEffect,
-            "an outcome is told after the state that has its effect is published",
+            "an outcome is reported after the state that includes its effect is published",
         ),
         (
             Self::VersionsIgnored,
-            "a command is written so that every voter's version understands it",
+            "a command is encoded so that every voter's version can decode it",
         ),
         (
             Self::TornStateTold,
-            "nothing that a torn state has led to is told",
+            "no result of a partially updated state is reported",
         ),
         (
             Self::QueryWithinTurn,
-            "a query is answered by the state that all before it have come to",
+            "a query sees the effects of all inputs that precede it",
         ),
         (
             Self::GenerationToldBeforeDurable,
-            "that a member belongs to another generation of the group is told once it is durable",
+            "a generation change is reported only after it is durable",
         ),
         (
             Self::FormerBesideForgetful,
-            "who has left proves nothing beside one that has forgotten the group",
+            "a departed member proves nothing if another voter has lost the group's state",
         ),
         (
             Self::FormerNamesNobody,
-            "who has left names those that voted then",
+            "a departed member reports the voters at the time of its departure",
         ),
         (
             Self::StoreKeptByWhoLeft,
-            "who has left a group comes back as another member, with nothing of what it had",
+            "a node that has left a group rejoins as a new member without its old state",
         ),
         (
             Self::OnlineBeforeLevel,
-            "a member is online once it has all that was acknowledged before it heard its leader",
+            "a member is online only after it has all writes that were acknowledged before it \
+             reached its leader",
         ),
         (
             Self::ProofOfEitherEnd,
-            "a proof of a group's key is that of the other end of the link",
+            "a proof of the group key must come from the other end of the link",
         ),
         (
             Self::ProofOfAnyLink,
-            "a proof of a group's key is bound to one connection",
+            "a proof of the group key is bound to one connection",
         ),
         (
             Self::DifferencesIgnored,
-            "nodes whose state machines or storage differ are not members of one group",
+            "nodes with different state machines or storage classes cannot join the same group",
         ),
         (
             Self::RulesOfMember,
-            "what applying an entry does follows from the log, not from the settings of the member",
+            "the effect of an entry depends only on the log, not on the member's settings",
         ),
         (
             Self::ReaderHeard,
-            "of a member that has not proved that it may write only what concerns it alone is heard",
+            "a read-only member may send only messages that concern itself",
         ),
         (
             Self::ReaderRelays,
-            "only who may write passes on what others say",
+            "only members with write access relay messages",
         ),
         (
             Self::ReaderBelieved,
-            "what a member gives back that may only read is taken once it is proved by a certificate",
+            "state from a read-only member is accepted only with a valid certificate",
         ),
         (
             Self::TicketNotAsked,
-            "whoever a group asks for a ticket is no member of it without one",
+            "a group that requires a ticket admits no member without one",
         ),
         (
             Self::LostCallTriedElsewhere,
-            "a function that is not idempotent is not called again where it may have run",
+            "a non-idempotent call is not retried if it may have run",
         ),
         (
             Self::CallOfFormerRunBegun,
-            "a handler does not begin a call that its node may have begun before it was started again",
+            "a handler does not start a call that its node may have started before a restart",
         ),
         (
             Self::ProbesBesideHeartbeats,
@@ -655,7 +658,7 @@ impl Mutant {
         ),
         (
             Self::ReceivedAskedForAgain,
-            "a consumer goes on after the last message that it has received",
+            "a consumer resumes after the last message that it has received",
         ),
         (
             Self::PendingSubscriptionCancelled,
@@ -663,11 +666,11 @@ impl Mutant {
         ),
         (
             Self::PlaceBeforeCaughtUp,
-            "a late consumer gets its place in the queue once it has had all that is kept",
+            "a late consumer joins the send queue only after it has replayed the whole history",
         ),
         (
             Self::BackupLostInSnapshot,
-            "a snapshot holds what has come of a backup that is being put back",
+            "a snapshot includes the received part of a backup that is being restored",
         ),
     ];
 }
@@ -682,6 +685,6 @@ pub fn assert_noticed<C>(noticed_by: &[MutantTest<C>], breaking: impl Fn(Mutant)
     for (mutant, test) in noticed_by {
         let config = breaking(*mutant);
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| test(config)));
-        assert!(result.is_err(), "{mutant:?} is not noticed");
+        assert!(result.is_err(), "{mutant:?} was not detected");
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::time::Duration;
 
-/// A round-trip time, smoothed after RFC 6298, section 2.
+/// A smoothed round-trip time (RFC 6298, section 2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Estimate {
     smoothed: Duration,
@@ -10,7 +10,7 @@ pub struct Estimate {
 }
 
 impl Estimate {
-    /// The estimate after one sample.
+    /// Creates an estimate from the first sample.
     pub fn new(sample: Duration) -> Self {
         Self {
             smoothed: sample,
@@ -18,14 +18,14 @@ impl Estimate {
         }
     }
 
-    /// Takes in another sample.
+    /// Updates the estimate with a new sample.
     pub fn update(&mut self, sample: Duration) {
         let deviation = self.smoothed.abs_diff(sample);
         self.variation = (self.variation * 3 + deviation) / 4;
         self.smoothed = (self.smoothed * 7 + sample) / 8;
     }
 
-    /// The smoothed time.
+    /// Returns the smoothed round-trip time.
     pub const fn smoothed(self) -> Duration {
         self.smoothed
     }

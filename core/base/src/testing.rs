@@ -14,7 +14,8 @@ pub struct Driver<M: Machine> {
     pub machine: M,
     /// The current time.
     pub now: Instant,
-    /// Answers outputs immediately, like an environment without latency. The default answers none.
+    /// A function that responds to outputs immediately, like an environment without latency. The
+    /// default never responds.
     pub responder: fn(&M::Output) -> Option<M::Input>,
     limit: usize,
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer};
 /// The maximum length of the result of [`escape`], in bytes.
 pub const LEN_MAX: usize = 1_024;
 
-/// Ends a text that was truncated.
+/// The suffix of a truncated string.
 const ELLIPSIS: &str = "...";
 
 /// Returns `text` as one printable line of at most [`LEN_MAX`] bytes.

@@ -1,7 +1,7 @@
-//! The two kinds of time that a protocol may know.
+//! Monotonic time and wall-clock time.
 //!
-//! Machines never read a clock: [`Instant`] is an argument of every call into them, and wall-clock
-//! time ([`WallTime`]) enters as an input like any other. Timeouts rest on [`Instant`] alone.
+//! State machines never read a clock. They receive an [`Instant`] as an argument of every call, and
+//! a [`WallTime`] as an ordinary input. Timeouts depend only on [`Instant`].
 
 #![expect(
     clippy::disallowed_types,
@@ -18,32 +18,42 @@ use serde::{Deserialize, Serialize};
 /// The end of the year 9999, which `SystemTime` can represent on every platform.
 const WALL_TIME_MAX: Duration = Duration::from_secs(253_402_300_799);
 
-/// A point of a node's monotonic clock: nanoseconds since the node started.
+/// A reading of a node's monotonic clock, in nanoseconds since the node started.
 ///
-/// Two nodes' instants are not comparable, and an instant is never sent to another node. The range is
-/// 584 years; arithmetic saturates at its ends.
+/// Instants of different nodes are not comparable, and an instant is never sent to another node.
+/// The range is 584 years, and arithmetic saturates at both ends.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub mod primitives { pub use smalti_base::time::*; } }
+/// use smalti::primitives::{Duration, Instant};
+///
+/// let deadline = Instant::ZERO + Duration::from_secs(5);
+/// assert_eq!(deadline.since(Instant::ZERO), Duration::from_secs(5));
+/// assert_eq!(Instant::ZERO.since(deadline), Duration::ZERO);
+/// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Instant(u64);
 
 impl Instant {
-    /// The start of the node.
+    /// The instant at which the node started.
     pub const ZERO: Self = Self(0);
-    /// Later than anything that happens; a deadline at `FAR_FUTURE` never fires.
+    /// The latest possible instant. A deadline at `FAR_FUTURE` never expires.
     pub const FAR_FUTURE: Self = Self(u64::MAX);
 
-    /// The instant `nanos` nanoseconds after the node's start.
+    /// Creates the instant that is `nanos` nanoseconds after the node's start.
     #[must_use]
     pub const fn from_nanos(nanos: u64) -> Self {
         Self(nanos)
     }
 
-    /// Nanoseconds since the node's start.
+    /// Returns the number of nanoseconds since the node's start.
     #[must_use]
     pub const fn as_nanos(self) -> u64 {
         self.0
     }
 
-    /// Time passed since `earlier`, or zero where `earlier` is the later of the two.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later than `self`.
     #[must_use]
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
@@ -92,10 +102,21 @@ impl fmt::Display for Instant {
     }
 }
 
-/// A reading of the wall clock: microseconds since the Unix epoch, in UTC.
+/// A reading of the wall clock, in microseconds since the Unix epoch (UTC).
 ///
-/// Wall clocks of different nodes disagree and may jump. No ordering and no safety rests on them: they
-/// tell people when something happened.
+/// The wall clocks of different nodes may disagree and may jump. Use wall time to report when an
+/// event happened, not to order events.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub mod primitives { pub use smalti_base::time::*; } }
+/// use std::time::SystemTime;
+///
+/// use smalti::primitives::{Duration, WallTime};
+///
+/// let time = WallTime::from_micros(1_000_000);
+/// assert_eq!(SystemTime::from(time), SystemTime::UNIX_EPOCH + Duration::from_secs(1));
+/// ```
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -103,19 +124,19 @@ impl fmt::Display for Instant {
 pub struct WallTime(u64);
 
 impl WallTime {
-    /// The wall time `micros` microseconds after the Unix epoch.
+    /// Creates the time that is `micros` microseconds after the Unix epoch.
     #[must_use]
     pub const fn from_micros(micros: u64) -> Self {
         Self(micros)
     }
 
-    /// Microseconds since the Unix epoch.
+    /// Returns the number of microseconds since the Unix epoch.
     #[must_use]
     pub const fn as_micros(self) -> u64 {
         self.0
     }
 
-    /// Time passed since `earlier`, or zero where `earlier` is the later of the two.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later than `self`.
     #[must_use]
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_micros(self.0.saturating_sub(earlier.0))

@@ -1,4 +1,4 @@
-//! What members know of the one who has written a command.
+//! The per-command state that members track about the writer of a command.
 
 use std::collections::BTreeMap;
 
@@ -10,27 +10,27 @@ use super::command::{Command, RESULTS_LEN_MAX, Unjudged};
 use super::fingerprint::Fingerprint;
 use super::value::{AnyValue, Expected};
 
-/// What a value counts for beside its length, of which the writer is asked whether it expects it.
+/// The bytes that each pending comparison counts for, in addition to the length of its value.
 const UNJUDGED_OVERHEAD: usize = 64;
 
 /// The writer of a command that is being applied.
 pub(super) struct Caller {
-    /// What the values of its command are written by.
+    /// The schema of the values in the command.
     writer: Fingerprint,
-    /// What its own type writes values by, in which it is answered.
+    /// The schema of the writer's own value type, in which the writer expects replies.
     reader: Fingerprint,
-    /// What those of this build are written by.
+    /// The schema of the local value type.
     ours: Fingerprint,
-    /// What it has said of values that it has found in the place of expected ones.
+    /// The comparison results that the writer has attached to the command.
     judged: BTreeMap<(u32, Digest), bool>,
-    /// Values of which the writer must say whether they are those that it expects.
+    /// The stored values that the writer must compare with its expected values.
     pub(super) unjudged: Vec<Unjudged>,
-    /// How long these values are together.
+    /// The total size of the pending comparisons, in bytes.
     unjudged_len: usize,
 }
 
 impl Caller {
-    /// That of `command`, where values of this build's type are written by `ours`.
+    /// Creates the caller of `command`. `ours` is the schema of the local value type.
     pub(super) fn new(command: &Command, ours: Fingerprint) -> Self {
         let beside = command.beside.as_ref();
         let judged = beside.map_or(&[][..], |it| &it.judged).iter();
@@ -46,7 +46,7 @@ impl Caller {
         }
     }
 
-    /// The reply that is `value`.
+    /// Encodes `value` as a reply to this caller.
     pub(super) fn reply(&self, value: &dyn Encode) -> Reply {
         let mut encoder = Encoder::new(Purpose::Reply {
             reader: self.reader,
@@ -54,8 +54,8 @@ impl Caller {
             others: Vec::new(),
         });
         let encoded = value.encode(&mut encoder);
-        // What is in it was decoded before: that it cannot be encoded is a defect of the element type's.
-        encoded.expect("what was decoded must be encodable");
+        // The elements were decoded before, so an encoding failure is a bug in the element type.
+        encoded.expect("a decoded value must be encodable");
         let others = match encoder.purpose {
             Purpose::Reply { others, .. } => others,
             _ => Vec::new(),
@@ -66,8 +66,11 @@ impl Caller {
         }
     }
 
-    /// Whether `present` is the value that the caller expects: whether it was written alike. Where it was written by another schema the caller
-    /// must say so; until it has, the value is taken for another one, and noted.
+    /// Returns whether `present` has the same encoding as the value that the caller expects.
+    ///
+    /// If `present` has a different schema, only the caller can compare the values. Until the
+    /// caller has supplied the result, the values count as different and a pending comparison is
+    /// recorded.
     pub(super) fn expects(&mut self, expected: &Expected, present: &AnyValue) -> bool {
         let Expected::Written { bytes, number } = expected else {
             return false;
@@ -90,7 +93,7 @@ impl Caller {
         judged.unwrap_or(false)
     }
 
-    /// The same where either may be none.
+    /// Like [`expects`](Self::expects), but either value may be absent.
     pub(super) fn expects_at(
         &mut self,
         expected: Option<&Expected>,
@@ -102,8 +105,10 @@ impl Caller {
         }
     }
 
-    /// The same of a condition, which also holds until the caller has said whether it does: so it is asked about all of them at once, as
-    /// far as there is room for.
+    /// Returns whether a condition holds or depends on a pending comparison.
+    ///
+    /// Pending comparisons count as a match, so that the caller receives all of them in one round
+    /// trip, up to `RESULTS_LEN_MAX` bytes.
     pub(super) fn may_hold(
         &mut self,
         expected: Option<&Expected>,

@@ -1,7 +1,7 @@
-//! Operations, items and replies on elements of unknown types, to bytes and back.
+//! Encodes and decodes operations, snapshot items and replies with type-erased elements.
 //!
-//! The bytes are those that the [codec](smalti_base::wire) gives for the same with elements of known
-//! types.
+//! The bytes are identical to those that the [codec](smalti_base::wire) produces for typed
+//! elements.
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, Range};
@@ -19,36 +19,36 @@ use super::fingerprint::Fingerprint;
 use super::order::Order;
 use super::schemas::{Schemas, Written};
 
-/// So much room is made at once for what a sequence says it has.
+/// The maximum capacity that is preallocated for the declared length of a sequence.
 const RESERVED: usize = 4_096;
 
-/// Can be encoded.
+/// A value with type-erased elements that can be encoded.
 pub trait Encode {
-    /// Appends the encoding.
+    /// Appends the encoding to `to`.
     ///
     /// # Errors
-    /// Where an element has none. Then a part of the encoding is there.
+    /// Fails if an element cannot be encoded. The output then contains a partial encoding.
     fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable>;
 }
 
-/// Can be decoded by who knows the types of the elements.
+/// A value with type-erased elements that can be decoded, given the element types.
 pub trait Decode: Sized {
     /// The types of the elements.
     type Types: Copy;
 
-    /// The next one, which has so many levels around it.
+    /// Decodes the next value, which is nested `depth` levels deep.
     ///
     /// # Errors
-    /// Where the next bytes are none.
+    /// Fails if the next bytes are not a valid encoding.
     fn decode(from: &mut Decoder<'_>, types: Self::Types, depth: u32) -> Result<Self, Unreadable>;
 }
 
-/// Why a key or a value cannot be written to a collection.
+/// The reason why a key or value cannot be written to a collection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unwritable {
-    /// It has no encoding, or none that is read as what it is.
+    /// The element cannot be encoded, or its encoding does not round-trip.
     Unencodable(EncodeError),
-    /// It is a key or a priority, and cannot be compared with itself.
+    /// A key or priority does not compare equal to itself.
     Unordered,
 }
 
@@ -58,14 +58,14 @@ impl From<EncodeError> for Unwritable {
     }
 }
 
-/// Why something cannot be read.
+/// The reason why decoding failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unreadable {
-    /// The bytes are none, whoever reads them.
+    /// The bytes are invalid for every reader.
     Malformed(DecodeError),
-    /// They may be, and the types of this build do not take it.
+    /// The bytes may be valid, but the local types reject them.
     Refused(ReadError),
-    /// A key or priority cannot be compared with the others.
+    /// A key or priority cannot be compared with the other keys or priorities.
     Unordered,
 }
 
@@ -75,7 +75,7 @@ impl From<DecodeError> for Unreadable {
     }
 }
 
-/// Where something is encoded to.
+/// An output buffer and the purpose of its contents.
 #[derive(Debug)]
 pub struct Encoder {
     /// The output so far.
@@ -83,19 +83,19 @@ pub struct Encoder {
     pub(super) purpose: Purpose,
 }
 
-/// What for something is encoded, which decides what is said of values.
+/// The purpose of an encoding, which determines the metadata that is recorded for values.
 #[derive(Debug)]
 pub enum Purpose {
-    /// Writers ask for it. Elements are read back, and all values are written by one schema, this build's own where it is `None`.
+    /// An operation of a writer. Elements are checked to round-trip, and all values use one schema.
     Operation {
         /// The schema to encode values with, or `None` for the local schema.
         written: Option<Arc<Written>>,
-        /// Where the values are.
+        /// The byte ranges of the values.
         values: Vec<Range<usize>>,
-        /// Where those are that are expected.
+        /// The byte ranges of the expected values of conditional operations.
         expected: Vec<Range<usize>>,
     },
-    /// An operation gives it, to one whose type has the schema `reader`. Values by others are noted.
+    /// The result of an operation. Values whose schema differs from `reader` are recorded.
     Reply {
         /// The schema of the caller's value type.
         reader: Fingerprint,
@@ -104,14 +104,14 @@ pub enum Purpose {
         /// The values that were written with another schema than `reader`.
         others: Vec<Other>,
     },
-    /// It is a part of a snapshot. Each value has the number of its schema in front.
+    /// A snapshot item. Each value is prefixed with the number of its schema.
     Item {
         /// The number of the local schema, if the collection has one.
         ours: Option<u8>,
     },
-    /// Nobody reads it. Its length is asked for.
+    /// A measurement of the encoded size. The output is discarded.
     Weight,
-    /// Nobody reads it. It is to be found out by which schemas there are values.
+    /// A scan for the schemas that values use. The output is discarded.
     Census {
         /// The number of the local schema, if the collection has one.
         ours: Option<u8>,
@@ -123,7 +123,7 @@ pub enum Purpose {
 }
 
 impl Encoder {
-    /// One for this purpose.
+    /// Creates an encoder with an empty buffer.
     pub fn new(purpose: Purpose) -> Self {
         Self {
             bytes: BytesMut::new(),
@@ -132,27 +132,28 @@ impl Encoder {
     }
 }
 
-/// What is being decoded: operations, or items of a snapshot.
+/// A decoder for operations or snapshot items.
 pub struct Decoder<'a> {
     pub(super) values: Values<'a>,
-    /// All of it.
+    /// The entire input.
     pub(super) whole: &'a Bytes,
     pub(super) schemas: &'a Schemas,
-    /// What all values are written by. `None`: each has the number of its schema in front.
+    /// The schema of all values, or `None` if each value is prefixed with its schema number.
     pub(super) writer: Option<&'a Arc<Written>>,
-    /// Nothing is to be read but where each part ends, by the schemas alone: so all members find the same.
+    /// Whether elements are only skipped, using their schemas instead of the local types. All
+    /// members reach the same result in this mode.
     pub(super) is_measured: bool,
     /// Whether a value that the local type cannot decode is retained as bytes instead of failing.
     pub(super) is_lenient: bool,
     pub(super) copier: Copier,
-    /// What keys are compared with.
+    /// The state for checking that keys are comparable.
     pub(super) order: Option<Order<'a>>,
-    /// How many expected values have come.
+    /// The number of expected values that have been decoded.
     pub(super) expected: u32,
 }
 
 impl<'a> Decoder<'a> {
-    /// Decodes `whole`, in which values are written by `writer`, or say so themselves.
+    /// Creates a decoder for `whole`. See the `writer` field for the schema of values.
     pub fn new(whole: &'a Bytes, schemas: &'a Schemas, writer: Option<&'a Arc<Written>>) -> Self {
         Self {
             values: Values::new(whole),
@@ -167,20 +168,20 @@ impl<'a> Decoder<'a> {
         }
     }
 
-    /// The next one, in which there are no elements.
+    /// Decodes the next value, which must not contain elements.
     pub(super) fn next<T: DeserializeOwned>(&mut self) -> Result<T, DecodeError> {
         self.values.next()
     }
 
-    /// How far it has come.
-    pub(super) fn place(&self) -> usize {
+    /// Returns the number of bytes that have been consumed.
+    pub(super) fn position(&self) -> usize {
         self.whole.len() - self.values.rest().len()
     }
 
-    /// The bytes of the next element, which is of this schema.
+    /// Returns the bytes of the next element, which has the given schema.
     ///
     /// # Errors
-    /// Where it is none, or the schema does not tell.
+    /// Fails if the element is malformed, or if the schema is insufficient to find its end.
     pub(super) fn copy(
         &mut self,
         schema: Option<&Schema>,
@@ -198,7 +199,7 @@ impl<'a> Decoder<'a> {
         }
     }
 
-    /// Why the next element, of this schema, is not taken by its own type.
+    /// Determines why the local type rejected the next element, which has the given schema.
     #[cold]
     pub(super) fn explain<T>(
         &mut self,
@@ -207,7 +208,7 @@ impl<'a> Decoder<'a> {
         read_as: fn(&[u8], &Schema) -> Result<T, ReadError>,
         error: &DecodeError,
     ) -> Unreadable {
-        // What was counted does not matter any more.
+        // Reset the decoder's counters, which the failed attempt has advanced.
         let rest = self.values.rest();
         self.values = Values::new(rest);
         let copied = match self.copy(schema, depth) {
@@ -225,7 +226,7 @@ impl<'a> Decoder<'a> {
 fn undescribed() -> Unreadable {
     Unreadable::Refused(ReadError::Refused {
         path: "value".to_owned(),
-        reason: "its type cannot be described, so that equal types alone can read it".to_owned(),
+        reason: "the type has no complete schema, so only an identical type can decode it".to_owned(),
     })
 }
 
@@ -237,7 +238,7 @@ fn refused(schema: Option<&Schema>, error: &DecodeError) -> Unreadable {
     })
 }
 
-/// Declares the codec of types that have no elements inside.
+/// Implements the codec for types that contain no elements.
 macro_rules! plain {
     ($($type:ty)*) => {$(
         impl Encode for $type {
@@ -362,22 +363,22 @@ impl<T: Decode> Decode for Vec<T> {
     }
 }
 
-/// The only field of a variant, of an enum that has nothing around it.
+/// Decodes the only field of a variant of a top-level enum.
 pub(super) fn only<T: Decode>(from: &mut Decoder<'_>, types: T::Types) -> Result<T, Unreadable> {
     T::decode(from, types, 1)
 }
 
-/// One of several fields of such a variant.
+/// Decodes one of several fields of a variant of a top-level enum.
 pub(super) fn field<T: Decode>(from: &mut Decoder<'_>, types: T::Types) -> Result<T, Unreadable> {
     T::decode(from, types, 2)
 }
 
-/// There is no such variant.
+/// Returns the error for an unknown variant.
 pub(super) const fn unknown() -> Unreadable {
     Unreadable::Malformed(DecodeError::Malformed(postcard::Error::SerdeDeCustom))
 }
 
-/// Appends what has no elements inside.
+/// Appends a value that contains no elements.
 pub(super) fn put<T: Serialize + ?Sized>(value: &T, to: &mut Encoder) -> Result<(), Unwritable> {
     Ok(wire::encode_into(value, &mut to.bytes)?)
 }

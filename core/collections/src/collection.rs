@@ -1,4 +1,4 @@
-//! What the kinds of collections have in common.
+//! The traits and types that all kinds of collections share.
 
 use std::sync::Arc;
 
@@ -12,73 +12,93 @@ use super::fingerprint::Fingerprint;
 use super::schemas::Schemas;
 use super::types::Types;
 
-/// What a collection may hold: any plain data.
+/// A type that can be stored in a collection. This trait is implemented for all plain serde data.
 ///
-/// Nodes may have several versions of the type at the same time, which read each other's values by the names of fields and variants. A node that meets a value
-/// that its type cannot read takes no part in the collection any more: so let all nodes know a new variant before one writes it.
+/// Nodes may run different versions of the type at the same time. They decode each other's values
+/// by the names of fields and variants. A node that cannot decode a stored value stops
+/// participating in the collection, so deploy a new variant to all nodes before any node writes it.
 ///
-/// What is read from the encoding of a value must have the same encoding again, or the write fails: so no default-hashed map may be inside.
+/// The encoding must round-trip: a decoded value must encode to the same bytes, or the write fails.
+/// This rules out maps with the default hasher, such as `HashMap`.
 ///
-/// It must not nest deeper than some 250 levels, each sequence, map, tuple, struct, enum, option and newtype being one: members
-/// refuse what does, and the write fails.
+/// A value can be nested about 250 levels deep. Each sequence, map, tuple, struct, enum, option and
+/// newtype counts as one level. Members reject deeper values, and the write fails.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub mod collections { pub use smalti_collections::*; } }
+/// use serde::{Deserialize, Serialize};
+/// use smalti::collections::Value;
+///
+/// #[derive(Clone, PartialEq, Serialize, Deserialize)]
+/// struct Price {
+///     cents: u64,
+/// }
+///
+/// fn assert_value<T: Value>() {}
+/// assert_value::<Price>();
+/// ```
 pub trait Value: Clone + PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static {}
 
 impl<T> Value for T where T: Clone + PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static
 {}
 
-/// What a collection may be ordered by: a [`Value`] with a total order. Its type and its order must be the same on every node, also while the program is
-/// replaced by another version.
+/// A [`Value`] with a total order, used for keys, priorities and the items of a set.
+///
+/// The type and its order must be identical on every node, including during a rolling upgrade.
 pub trait Key: Value + Ord {}
 
 impl<T: Value + Ord> Key for T {}
 
-/// A kind of collection, with its element types: a view of [contents](Contents) as what they are.
+/// A kind of collection together with its element types, such as `Map<K, V>`.
 ///
-/// A clone costs nothing to speak of and is unmoved by what is applied afterwards.
-/// The six kinds are all there are; applications have no reason to write another one.
+/// A value of this type is an immutable snapshot of the contents. Cloning it is cheap, and later
+/// writes do not affect it. Smalti provides six kinds, and applications do not need to implement
+/// this trait.
 pub trait Collection: Clone + Default + Send + Sync + Sized + 'static {
-    /// Names the kind, what its operations do, and how all is encoded.
+    /// The identifier of the kind, which covers the semantics and encoding of its operations.
     const KIND: &'static str;
 
-    /// One change that was made, as `changes()` tells it.
+    /// A single change, as reported by `changes()`.
     type Change: Clone + Send + Sync + 'static;
 
-    /// The element types.
+    /// Returns the element types.
     #[doc(hidden)]
     fn types() -> Types;
 
-    /// No contents yet, which know the element types.
+    /// Creates empty contents for the element types.
     #[doc(hidden)]
     fn empty() -> Box<dyn Contents>;
 
-    /// The collection that has these contents. They must have come from [`empty`](Self::empty).
+    /// Wraps `contents`, which must originate from [`empty`](Self::empty).
     #[doc(hidden)]
     fn of(contents: Arc<dyn Contents>) -> Self;
 
-    /// A change of such contents as what it is.
+    /// Converts a type-erased change into a typed change.
     #[doc(hidden)]
     fn change(change: AnyChange) -> Self::Change;
 }
 
-/// What an operation gives to its caller, encoded. It is a part of what members hold, so it is the same on all of them.
+/// The encoded result of an operation. Replies are replicated state, so they are identical on all
+/// members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reply {
-    /// Values are in it as they were written.
+    /// The encoded result. Values appear as their writers encoded them.
     pub encoded: Bytes,
-    /// Those that were written by another schema than that of the caller's type.
+    /// The values whose schema differs from that of the caller's type.
     pub others: Vec<Other>,
 }
 
 impl Reply {
-    /// Whether all values are as the caller's type writes them.
+    /// Returns whether all values have the schema of the caller's type.
     pub const fn is_plain(&self) -> bool {
         self.others.is_empty()
     }
 
-    /// The reply with all values as this build's type writes them.
+    /// Returns the reply with all values re-encoded as the local type.
     ///
     /// # Errors
-    /// Where that type cannot read one.
+    /// Fails if the local type cannot decode a value.
     pub fn read(&self, types: &Types, schemas: &Schemas) -> Result<Self, ReadError> {
         let mut encoded = BytesMut::with_capacity(self.encoded.len());
         let mut end = 0;
@@ -93,7 +113,7 @@ impl Reply {
             ) else {
                 return Err(ReadError::Refused {
                     path: "value".to_owned(),
-                    reason: "the collection has no description of its type any more".to_owned(),
+                    reason: "the collection no longer has the schema of the value".to_owned(),
                 });
             };
             encoded.extend_from_slice(before);
@@ -108,22 +128,22 @@ impl Reply {
     }
 }
 
-/// A value inside of a [`Reply`].
+/// The location and schema of a value inside a [`Reply`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Other {
-    /// Where it begins.
+    /// The byte offset of the value.
     pub(super) at: usize,
     pub(super) len: usize,
-    /// What it is written by.
+    /// The schema of the value.
     pub(super) schema: Fingerprint,
 }
 
-/// There is no such place in a `Vec`. Nothing was changed.
+/// The error for an index that is out of bounds for a `Vec`. Nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[error("there is no place {index} in a vec of {len} items; nothing was changed")]
+#[error("index {index} is out of bounds for a vec of {len} items; nothing was changed")]
 pub struct OutOfBounds {
-    /// The place that was asked for.
+    /// The requested index.
     pub index: u64,
-    /// How many items there were at that moment.
+    /// The length of the `Vec` when the operation was applied.
     pub len: u64,
 }

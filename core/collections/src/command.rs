@@ -1,4 +1,4 @@
-//! What writers ask for, and what comes of it.
+//! The commands of a collection's group and their outcomes.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -8,111 +8,115 @@ use smalti_consensus::COMMAND_LEN_MAX;
 use super::collection::{OutOfBounds, Reply};
 use super::fingerprint::Fingerprint;
 
-/// What several operations give together has so many bytes at most, when encoded. Without a limit a short command could ask for a long
-/// value so often that no member has room for the answer.
+/// The maximum total size of the encoded results of a batch with several operations, in bytes.
+///
+/// Without a limit, a short command could request a large value so many times that the reply
+/// exhausts the memory of every member.
 pub const RESULTS_LEN_MAX: usize = COMMAND_LEN_MAX;
 
-/// A command of a collection's group: operations that are applied as one, or not at all.
+/// A command of a collection's group: a batch of operations that is applied atomically.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command {
-    /// The schemas of the keys of who has written it.
+    /// The fingerprint of the writer's key schemas.
     pub keys: Fingerprint,
-    /// The schema that the values in it are written by.
+    /// The schema of the values in the command.
     pub values: Fingerprint,
-    /// How many operations there are.
+    /// The number of operations.
     pub count: u32,
-    /// The operations, one after the other.
+    /// The concatenated encodings of the operations.
     pub operations: Bytes,
-    /// What members need besides, where not all have the same types.
+    /// Additional data that members need if nodes have different types.
     pub beside: Option<Box<Beside>>,
 }
 
-/// What most commands need not say.
+/// The optional parts of a command, which most commands omit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Beside {
-    /// The schemas, where the collection is not known to have them.
+    /// The schemas, if the writer does not know that the collection has them.
     pub(super) introduction: Option<Introduction>,
-    /// By which schema the writer's own type writes values, where those of the command are written by another one.
+    /// The schema of the writer's own value type, if the command's values use a different schema.
     pub(super) reader: Option<Fingerprint>,
-    /// What the writer has found out about values that others have written.
+    /// The writer's comparison results for stored values that have a different schema.
     pub(super) judged: Vec<Judged>,
 }
 
 /// Schemas that are new to a collection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Introduction {
-    /// Those of keys and priorities, described.
+    /// The encoded schemas of keys and priorities.
     pub(super) keys: Vec<Bytes>,
-    /// That of the values, described.
+    /// The encoded schema of values.
     pub(super) values: Bytes,
     /// The value schemas that the writer has seen in the collection.
     pub(super) known: Vec<Fingerprint>,
 }
 
-/// Whether a value is the one that an exchange expects, where that was written by another schema. Its type alone can tell, so the one who has asked for
-/// the exchange does.
+/// The result of comparing an expected value with a stored value that has a different schema.
+///
+/// The comparison requires the writer's type, so the writer performs it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Judged {
-    /// Which of the command's expected values.
+    /// The index among the command's expected values.
     pub(super) expected: u32,
-    /// The [digest](Unjudged::digest) of the value that was found.
+    /// The [digest](Unjudged::digest) of the stored value.
     pub(super) found: Digest,
     pub(super) is_expected: bool,
 }
 
-/// A value that was found in the place of an expected one, and was written by another schema.
+/// A stored value with a different schema, which the writer must compare with an expected value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unjudged {
-    /// Which of the command's expected values.
+    /// The index among the command's expected values.
     pub(super) expected: u32,
-    /// What the value is written by.
+    /// The schema of the stored value.
     pub(super) schema: Fingerprint,
-    /// The value.
+    /// The encoded stored value.
     pub(super) found: Bytes,
 }
 
 impl Unjudged {
-    /// Tells the value from others.
+    /// Returns a digest that identifies the stored value.
     pub(super) fn digest(schema: Fingerprint, found: &[u8]) -> Digest {
         Digest::of("value in a collection", &[schema.as_bytes(), found])
     }
 }
 
-/// What came of a [`Command`], on every member alike.
+/// The outcome of a [`Command`], which is identical on all members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// All was applied; what each operation gives.
+    /// All operations were applied, with these results.
     Applied(Vec<Reply>),
-    /// There is no such place. Nothing was applied.
+    /// An index was out of bounds. Nothing was applied.
     OutOfBounds(OutOfBounds),
-    /// The collection has other keys. Nothing was applied.
+    /// The collection has different key types. Nothing was applied.
     OtherKeys,
-    /// The collection lacks a schema that the command names, or has one that the writer does not know. Nothing was applied.
+    /// The collection lacks a schema that the command names, or has one that the writer does not
+    /// know. Nothing was applied.
     UnknownSchema,
-    /// The collection has as many schemas as there can be, and values of all of them. Nothing was applied.
+    /// The collection has the maximum number of schemas, and all are in use. Nothing was applied.
     TooManySchemas,
-    /// The writer must say whether these are the values that it expects. Nothing was applied.
+    /// The writer must compare these values with its expected values. Nothing was applied.
     Unjudged(Vec<Unjudged>),
-    /// A key or priority cannot be compared with those that are there. Nothing was applied.
+    /// A key or priority cannot be compared with the stored ones. Nothing was applied.
     Unordered,
-    /// The operations cannot be read. Nothing was applied.
+    /// The operations cannot be decoded. Nothing was applied.
     Malformed,
-    /// There are several, and what they give is longer than [`RESULTS_LEN_MAX`] together. Nothing was applied.
+    /// The results of several operations exceed [`RESULTS_LEN_MAX`] in total. Nothing was applied.
     ResultsTooLong,
-    /// The operation at this place is a condition that does not hold. Nothing was applied.
+    /// The condition at this index of the batch does not hold. Nothing was applied.
     Unmet(u32),
 }
 
-/// Why an operation has its whole command fail.
+/// An operation failure that aborts the whole command.
 pub enum Failure {
-    /// There is no such place.
+    /// An index is out of bounds.
     OutOfBounds(OutOfBounds),
-    /// It is a condition, and does not hold.
+    /// The operation is a condition that does not hold.
     Unmet,
 }
 
 impl Failure {
-    /// What comes of the command whose operation at this place it is.
+    /// Returns the outcome of a command whose operation at this index has failed.
     pub const fn at(self, place: u32) -> Outcome {
         match self {
             Self::OutOfBounds(error) => Outcome::OutOfBounds(error),
@@ -128,8 +132,9 @@ impl From<OutOfBounds> for Failure {
 }
 
 impl Command {
-    /// A command with these bytes for operations, from somebody with the types of `C` who does not know whether the collection knows them. For tests
-    /// and fuzzers.
+    /// Creates a command from encoded operations, for tests and fuzzers.
+    ///
+    /// The command uses the types of `C` and includes their schemas.
     #[cfg(feature = "testing")]
     #[must_use]
     pub fn of_operations<C: crate::Collection>(count: u32, operations: &[u8]) -> Self {
@@ -147,7 +152,7 @@ impl Command {
         }
     }
 
-    /// The bytes of the operations.
+    /// Returns the size of the encoded operations, in bytes.
     pub const fn encoded_len(&self) -> usize {
         self.operations.len()
     }

@@ -1,7 +1,7 @@
-//! Elements whose types are known only where they are written and read.
+//! Type-erased elements, whose types are known only to the code that writes and reads them.
 //!
-//! Whatever lies between, the structures that hold them first of all, is compiled once and not for
-//! each element type.
+//! Type erasure lets all other code, especially the data structures, be compiled once instead of
+//! once per element type.
 
 use std::any::{Any, TypeId};
 use std::cmp::Ordering;
@@ -18,30 +18,31 @@ use super::codec::{Decode, Decoder, Encode, Encoder, Purpose, Unreadable, Unwrit
 use super::collection::{Key, Value};
 use super::order::is_ordered;
 
-/// What can be done with a [`Value`] of any type.
+/// The object-safe interface of a [`Value`].
 pub trait Element: Any + Send + Sync {
-    /// Whether the other one is of the same type and equal.
+    /// Returns whether `other` has the same type and is equal.
     fn equals(&self, other: &dyn Any) -> bool;
 
-    /// Appends its encoding.
+    /// Appends the element's encoding.
     ///
     /// # Errors
-    /// Where it has none.
+    /// Fails if the element cannot be encoded.
     fn append(&self, to: &mut BytesMut) -> Result<(), EncodeError>;
 
-    /// The same, where what is read from the encoding has the same one.
+    /// Appends the element's encoding and verifies that it round-trips.
     ///
     /// # Errors
-    /// Where it has none, or another value is read from it, or none.
+    /// Fails if the element cannot be encoded, or if its encoding does not decode to the same
+    /// value.
     fn append_exactly(&self, to: &mut BytesMut) -> Result<(), EncodeError>;
 
-    /// Whether these bytes are its encoding.
+    /// Returns whether `bytes` is the element's encoding.
     fn is_encoded_as(&self, bytes: &[u8]) -> bool;
 }
 
-/// What can be done with a [`Key`] of any type.
+/// The object-safe interface of a [`Key`].
 pub trait Sorted: Element {
-    /// Its place beside another one of the same type.
+    /// Compares this key with another key of the same type.
     fn compare(&self, other: &dyn Any) -> Ordering;
 }
 
@@ -72,50 +73,54 @@ impl<T: Key> Sorted for T {
     }
 }
 
-/// Whether all elements of this type are known to be read as what they are: most texts and long values need not be looked at.
+/// Returns whether `T` is known to round-trip, which skips the check for most strings and large
+/// values.
 fn comes_back<T: 'static>() -> bool {
     let id = TypeId::of::<T>();
     id == TypeId::of::<String>() || id == TypeId::of::<Vec<u8>>() || id == TypeId::of::<Bytes>()
 }
 
-/// The element as what it is.
+/// Downcasts an element to its concrete type.
 fn typed<T: 'static>(element: &dyn Any) -> &T {
     element.downcast_ref().unwrap_or_else(|| mixed())
 }
 
-/// Called where an element is of another type than its collection: all have come by its own types.
+/// Panics because an element does not have its collection's type. This is unreachable, because
+/// every element is created from the collection's own types.
 #[cold]
 #[inline(never)]
 pub fn mixed() -> ! {
-    unreachable!("a collection holds something of another kind or type")
+    unreachable!("a collection contains data of a different kind or type")
 }
 
-/// A [`Key`] of any type. A clone is the same key.
+/// A type-erased [`Key`]. Clones share the key.
 pub type AnyKey = Held<dyn Sorted>;
 
-/// An element, where only `I` is known of its type.
+/// An element that is accessed only through the trait object `I`.
 pub enum Held<I: ?Sized> {
-    /// It is held in place.
+    /// A small element that is stored inline.
     Plain(Plain),
-    /// It is held elsewhere, once for all who have it.
+    /// An element on the heap, shared by all clones.
     Shared(Arc<I>),
 }
 
-/// Declares what is small enough to be held in place, and what is most often asked for first.
+/// Defines the types that are stored inline. List the most common types first.
 macro_rules! plain {
     ($($name:ident($type:ty))*) => {
-        /// A small element. Most keys are numbers: to follow a pointer to each would take most of
-        /// the time of a search, and several times the room.
+        /// A small element that is stored inline.
+        ///
+        /// Most keys are numbers. Storing each behind a pointer would dominate the time of a lookup
+        /// and use several times as much memory.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Plain {
             $(
-                /// One of this type.
+                /// An element of this primitive type.
                 $name($type),
             )*
         }
 
         impl Plain {
-            /// The element, if it is of one of these types.
+            /// Copies `element` if it has one of the inline types.
             fn of(element: &dyn Any) -> Option<Self> {
                 let id = element.type_id();
                 $(
@@ -126,7 +131,7 @@ macro_rules! plain {
                 None
             }
 
-            /// The element as what it is.
+            /// Downcasts the element to its concrete type.
             #[inline]
             fn get<T: 'static>(&self) -> Option<&T> {
                 match self {
@@ -153,7 +158,7 @@ plain! {
     U64(u64) U32(u32) U16(u16) U8(u8) I64(i64) I32(i32) I16(i16) I8(i8) Bool(bool) Char(char) Unit(())
 }
 
-/// The element where it is small, as those of few types are.
+/// Returns the inline representation of `element`, if its type has one.
 fn plain<T: 'static>(element: &T) -> Option<Plain> {
     if size_of::<T>() <= size_of::<u64>() {
         Plain::of(element)
@@ -162,13 +167,13 @@ fn plain<T: 'static>(element: &T) -> Option<Plain> {
     }
 }
 
-/// A view of elements of which `Self` is known.
+/// Upcasts for the trait objects of values and keys.
 pub trait Known {
-    /// The element, to be told its type.
+    /// Upcasts a reference to `Any`.
     fn any(&self) -> &dyn Any;
-    /// The same of a share of it.
+    /// Upcasts an `Arc` to `Any`.
     fn any_shared(self: Arc<Self>) -> Arc<dyn Any + Send + Sync>;
-    /// The element as a value.
+    /// Upcasts a reference to `Element`.
     fn element(&self) -> &dyn Element;
 }
 
@@ -201,7 +206,7 @@ impl Known for dyn Sorted {
 }
 
 impl Held<dyn Element> {
-    /// A value whose type is known here for the last time.
+    /// Erases the type of a value.
     pub fn value<T: Value>(value: T) -> Self {
         match plain(&value) {
             Some(value) => Self::Plain(value),
@@ -211,7 +216,7 @@ impl Held<dyn Element> {
 }
 
 impl AnyKey {
-    /// A key whose type is known here for the last time.
+    /// Erases the type of a key.
     pub fn new<T: Key>(key: T) -> Self {
         match plain(&key) {
             Some(key) => Self::Plain(key),
@@ -221,15 +226,15 @@ impl AnyKey {
 }
 
 impl<I: Known + ?Sized> Held<I> {
-    /// Whether none of the application's code is run for it.
+    /// Returns whether the element is stored inline, so that handling it runs no application code.
     pub(super) const fn is_plain(&self) -> bool {
         matches!(self, Self::Plain(_))
     }
 
-    /// Appends its encoding.
+    /// Appends the element's encoding.
     ///
     /// # Errors
-    /// Where it has none.
+    /// Fails if the element cannot be encoded.
     pub(super) fn append(&self, to: &mut BytesMut) -> Result<(), EncodeError> {
         match self {
             Self::Plain(element) => element.append(to),
@@ -237,22 +242,24 @@ impl<I: Known + ?Sized> Held<I> {
         }
     }
 
-    /// Appends its encoding, where what is read from it has the same one.
+    /// Appends the element's encoding and verifies that it round-trips.
     ///
     /// # Errors
-    /// Where it has none, or another element is read from it, or none.
+    /// Fails if the element cannot be encoded, or if its encoding does not decode to the same
+    /// value.
     pub(super) fn append_exactly(&self, to: &mut BytesMut) -> Result<(), EncodeError> {
         match self {
             Self::Plain(element) => element.append(to),
             Self::Shared(element) => {
-                // The type's code may panic. That is its caller's affair, who learns it as any other reason.
+                // The application's serde code may panic. Report that to the caller like any other
+                // error.
                 let append = AssertUnwindSafe(|| element.element().append_exactly(to));
                 catch_unwind(append).unwrap_or(Err(EncodeError::Panicked))
             }
         }
     }
 
-    /// Whether these bytes are its encoding.
+    /// Returns whether `bytes` is the element's encoding.
     pub(super) fn is_encoded_as(&self, bytes: &[u8]) -> bool {
         match self {
             Self::Plain(element) => element.is_encoded_as(bytes),
@@ -260,7 +267,7 @@ impl<I: Known + ?Sized> Held<I> {
         }
     }
 
-    /// The element as what it is.
+    /// Downcasts the element to its concrete type.
     pub fn get<T: 'static>(&self) -> &T {
         match self {
             Self::Plain(element) => element.get().unwrap_or_else(|| mixed()),
@@ -268,7 +275,7 @@ impl<I: Known + ?Sized> Held<I> {
         }
     }
 
-    /// The element as a value of its own, cloned where others hold it too.
+    /// Converts the element into an owned value, cloning it if it is shared.
     pub fn into_owned<T: Value>(self) -> T {
         match self {
             Self::Plain(element) => element.get().cloned().unwrap_or_else(|| mixed()),
@@ -317,7 +324,7 @@ impl Ord for AnyKey {
     }
 }
 
-/// Elements need not be printable.
+/// Elements are not required to implement `Debug`.
 impl<I: ?Sized> fmt::Debug for Held<I> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("..")
@@ -342,21 +349,21 @@ impl Encode for AnyKey {
     }
 }
 
-/// The type of keys.
+/// The decoder of a key type.
 pub(super) type KeyType = TypeOf<AnyKey>;
 
-/// The type of an element, for decoding one with so many levels around it.
+/// The functions that decode elements of one type.
 pub struct TypeOf<E> {
-    /// Reads one that the same type has written.
+    /// Decodes an element that was encoded by the same type, at the given nesting depth.
     pub(super) read: fn(&mut Values<'_>, u32) -> Result<E, DecodeError>,
-    /// Reads one by the schema of the type that has written it.
+    /// Decodes an element using the schema of the type that encoded it.
     pub(super) read_as: fn(&[u8], &Schema) -> Result<E, ReadError>,
-    /// Which of a collection's types of keys it is.
+    /// The index among the collection's key types.
     place: u8,
 }
 
 impl TypeOf<AnyKey> {
-    /// Keys of type `T`, which is at this place among the collection's types of keys.
+    /// Creates the decoder for keys of type `T`, which has this index among the key types.
     pub const fn key<T: Key>(place: u8) -> Self {
         Self {
             read: |from, depth| from.next_inside(depth).map(AnyKey::new::<T>),
@@ -367,7 +374,7 @@ impl TypeOf<AnyKey> {
 }
 
 impl TypeOf<Held<dyn Element>> {
-    /// Values of type `T`.
+    /// Creates the decoder for values of type `T`.
     pub const fn value<T: Value>() -> Self {
         Self {
             read: |from, depth| from.next_inside(depth).map(Held::value::<T>),

@@ -1,4 +1,5 @@
-//! Contents and changes in one form for all kinds, for readers that do not know the element types.
+//! A uniform representation of contents and changes, for readers that do not know the element
+//! types.
 
 use std::any::Any;
 
@@ -24,7 +25,7 @@ pub enum ChangeKind {
     InsertAt(usize),
     /// Removes the item of a `Vec` at this index.
     RemoveAt(usize),
-    /// Exchanges the items of a `Vec` at these indexes.
+    /// Swaps the items of a `Vec` at these indexes.
     Swap(usize, usize),
     /// Shortens a `Vec` to this length.
     Truncate(usize),

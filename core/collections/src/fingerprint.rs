@@ -1,4 +1,4 @@
-//! Tells schemas apart.
+//! Short identifiers of schemas.
 
 use std::fmt;
 
@@ -6,20 +6,21 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::Digest;
 use smalti_base::schema::Schema;
 
-/// The first eight bytes of a [schema](smalti_base::schema)'s digest: equal where two builds write the same data under the same names.
+/// The first eight bytes of a [schema](smalti_base::schema)'s digest. Two builds have the same
+/// fingerprint if they encode the same data under the same names.
 ///
-/// They guard against mistakes, not against members with bad intentions.
+/// Fingerprints guard against mistakes, not against malicious members.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Fingerprint([u8; 8]);
 
 impl Fingerprint {
-    /// The fingerprint of a schema.
+    /// Returns the fingerprint of a schema.
     #[must_use]
     pub const fn of(schema: &Schema) -> Self {
         Self::short(schema.digest())
     }
 
-    /// One for several schemas, in their order.
+    /// Returns a combined fingerprint of an ordered list of schemas.
     pub(super) fn of_all<'a>(schemas: impl IntoIterator<Item = &'a Schema>) -> Self {
         let digests: Vec<Digest> = schemas.into_iter().map(Schema::digest).collect();
         let parts: Vec<&[u8]> = digests.iter().map(|it| &it.as_bytes()[..]).collect();

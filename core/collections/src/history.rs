@@ -1,41 +1,44 @@
-//! The latest changes of a collection, for those who follow them.
+//! A bounded buffer of a collection's most recent changes, for change streams.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use smalti_consensus::Index;
 
-/// Changes that are kept, at most.
+/// The maximum number of retained changes.
 const CHANGES_MAX: usize = 16_384;
 
-/// Their bytes, as they would be encoded, or those of the commands that have made them where these are more; at most.
+/// The maximum size of the retained changes, in bytes. Each command counts for its own size or the
+/// encoded size of its changes, whichever is larger.
 const BYTES_MAX: usize = 16 << 20;
 
-/// What one command has changed.
+/// The changes that one command made.
 #[derive(Debug)]
 pub struct Entry<T> {
-    /// Where in the log the command is. Others may be at the same index.
+    /// The log index of the command. Several commands can share an index.
     pub index: Index,
-    /// What it has changed, in order.
+    /// The changes, in order.
     pub changes: Box<[T]>,
-    /// What it counts for.
+    /// The size that counts towards `BYTES_MAX`.
     bytes: usize,
 }
 
-/// What a command changes, as far as it can be kept. What nobody will be told is not copied: a short command may ask for a long value
-/// to be moved so often that there is no room for a copy each time.
+/// Collects the changes of one command, up to the limits of the history.
+///
+/// Changes beyond the limits are never constructed. A short command can move a large value so many
+/// times that a copy for each change would exhaust memory.
 #[derive(Debug)]
 pub struct Noted<T> {
     changes: Vec<T>,
     weight: fn(&T) -> usize,
-    /// What the changes count for.
+    /// The total size of the changes.
     bytes: usize,
-    /// There are more than are kept.
+    /// Whether the changes have exceeded the limits of the history.
     are_too_many: bool,
 }
 
 impl<T> Noted<T> {
-    /// None yet; `weight` tells what each counts for.
+    /// Creates an empty collector. `weight` returns the size of a change.
     pub(super) const fn new(weight: fn(&T) -> usize) -> Self {
         Self {
             changes: Vec::new(),
@@ -45,7 +48,7 @@ impl<T> Noted<T> {
         }
     }
 
-    /// Notes a change, which is made where it can be kept.
+    /// Records a change. The closure is not called once the limits have been exceeded.
     pub(super) fn push(&mut self, change: impl FnOnce() -> T) {
         if self.are_too_many {
             return;
@@ -60,16 +63,17 @@ impl<T> Noted<T> {
     }
 }
 
-/// The latest changes, as they were applied on this node.
+/// The most recent changes, as they were applied on this node.
 ///
-/// Entries are numbered as they come, by this node alone: a number that is skipped is a gap, over which nobody who
-/// follows the changes gets without noticing.
+/// Entries have consecutive node-local sequence numbers. A skipped number marks a gap, which every
+/// change stream detects.
 #[derive(Debug)]
 pub struct History<T> {
     entries: VecDeque<Arc<Entry<T>>>,
-    /// The number of the first entry.
+    /// The sequence number of the first entry.
     first: u64,
-    /// All changes above this index are here; `None` while it is not known what the present state goes back to.
+    /// The log index after which all changes are retained, or `None` while the index of the current
+    /// state is unknown.
     after: Option<Index>,
     changes: usize,
     bytes: usize,
@@ -82,7 +86,7 @@ impl<T> Default for History<T> {
 }
 
 impl<T> History<T> {
-    /// One of a collection to which nothing was applied yet.
+    /// Creates the history of a collection to which no command has been applied.
     pub fn new() -> Self {
         Self {
             entries: VecDeque::new(),
@@ -93,17 +97,18 @@ impl<T> History<T> {
         }
     }
 
-    /// Adds what a command of so many bytes at `index` has changed.
+    /// Adds the changes of the command at `index`, whose size is `bytes`.
     pub(crate) fn note(&mut self, index: Index, bytes: usize, noted: Noted<T>) {
         if noted.are_too_many {
             self.skip(Some(index));
         } else {
-            // What is kept must not be longer than it counts for.
+            // The accounted size must not be lower than the retained size.
             self.push(index, bytes.max(noted.bytes), noted.changes);
         }
     }
 
-    /// Adds what a command at `index` has changed, which counts for so many bytes, and drops the oldest changes where there are too many.
+    /// Adds the changes of the command at `index`, which count for `bytes`, and evicts the oldest
+    /// entries if a limit is exceeded.
     pub fn push(&mut self, index: Index, bytes: usize, changes: Vec<T>) {
         self.begin(index.previous());
         if changes.is_empty() {
@@ -127,14 +132,14 @@ impl<T> History<T> {
         }
     }
 
-    /// The state was replaced by another one: what led to it is not known.
+    /// Records a gap because the state was replaced, for example by a snapshot.
     pub fn restart(&mut self) {
         self.skip(None);
     }
 
-    /// All changes up to here are missing.
+    /// Discards all entries and records a gap that ends at `after`.
     fn skip(&mut self, after: Option<Index>) {
-        // One number is skipped, so that who has followed up to here sees the gap.
+        // Skip one sequence number, so that a change stream that was caught up detects the gap.
         self.first = self.end() + 1;
         self.entries.clear();
         self.after = after;
@@ -142,18 +147,19 @@ impl<T> History<T> {
         self.bytes = 0;
     }
 
-    /// The present state is that of `index`: whatever comes above it will be here. Says nothing where it is known what the
-    /// state goes back to.
+    /// Sets the log index of the current state, after which all changes will be recorded. Does
+    /// nothing if the start of the history is already known.
     pub fn begin(&mut self, index: Index) {
         self.after.get_or_insert(index);
     }
 
-    /// The number that the next entry will have.
+    /// Returns the sequence number of the next entry.
     pub fn end(&self) -> u64 {
         self.first + self.entries.len() as u64
     }
 
-    /// The number of the first entry above `index`; `None` where changes above it are missing.
+    /// Returns the sequence number of the first entry after `index`, or `None` if any later change
+    /// is missing.
     pub fn above(&self, index: Index) -> Option<u64> {
         if self.after.is_none_or(|after| index < after) {
             return None;
@@ -165,12 +171,13 @@ impl<T> History<T> {
                 std::cmp::Ordering::Less
             }
         };
-        // Nothing is equal, so it ends where the first greater one is.
+        // The comparison never returns `Equal`, so the search ends at the first greater entry.
         let (Ok(place) | Err(place)) = self.entries.binary_search_by(order);
         Some(self.first + place as u64)
     }
 
-    /// The entry of this number; `None` inside where there is none yet, and `None` outside where it is gone.
+    /// Returns the entry with this sequence number, `Some(None)` if it does not exist yet, or
+    /// `None` if it is no longer retained.
     pub fn get(&self, number: u64) -> Option<Option<&Arc<Entry<T>>>> {
         let place = number.checked_sub(self.first)?;
         Some(

@@ -12,25 +12,25 @@
 //!
 //! This is an internal crate. Applications depend on `smalti`.
 //!
-//! | file | what is in it |
+//! | Module | Purpose |
 //! | --- | --- |
-//! | `collection` | what the six kinds have in common: [`Collection`] |
-//! | `contents` | what the kinds hold whatever the types are, and what commands do to it |
-//! | `leases` | the replicated lease table, and the client of each node |
-//! | `element` | elements of any type |
-//! | `value` | values, by whichever schema they are written |
-//! | `order` | whether keys can be compared |
-//! | `codec` | what is made of such elements, to bytes and back |
-//! | `machine` | applies commands to a collection, and keeps what `changes()` tells |
-//! | `command` | batches of operations, and what came of them |
-//! | `operations` | what a writer asks for, on its way to a command |
-//! | `caller` | what members know of the writer of a command |
-//! | `types` | the element types of this build |
-//! | `schemas` | what a collection is written by |
-//! | `fingerprint` | tells schemas apart |
-//! | `history` | the latest changes, within bounds |
-//! | `export` | contents and changes for readers that do not know the types |
-//! | `snapshot` | contents as chunks and back |
+//! | `collection` | The [`Collection`] trait, which the six kinds implement |
+//! | `contents` | The type-erased contents and operations of each kind |
+//! | `leases` | The replicated lease table, and the client of each node |
+//! | `element` | Type-erased elements |
+//! | `value` | Values together with their writer's schema |
+//! | `order` | Checks that keys are comparable |
+//! | `codec` | Encoding and decoding with type-erased elements |
+//! | `machine` | The state machine, which applies commands and records changes |
+//! | `command` | Batches of operations, and their outcomes |
+//! | `operations` | Builds commands from a writer's operations |
+//! | `caller` | Per-command state about the writer |
+//! | `types` | The local element types |
+//! | `schemas` | The replicated schemas of a collection |
+//! | `fingerprint` | Short identifiers of schemas |
+//! | `history` | A bounded buffer of recent changes |
+//! | `export` | Contents and changes for readers that do not know the types |
+//! | `snapshot` | Converts contents to and from snapshot chunks |
 
 mod caller;
 pub mod codec;

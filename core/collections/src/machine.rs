@@ -1,4 +1,4 @@
-//! Applies commands to a collection.
+//! The state machine that applies commands to a collection.
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -18,28 +18,29 @@ use super::schemas::Schemas;
 use super::snapshot::{self, Frozen};
 use super::types::{SchemaConflict, Types};
 
-/// What is counted for a command beside its bytes.
+/// The bytes that each command counts for in the history, in addition to its encoded size.
 const COMMAND_OVERHEAD: usize = 128;
 
-/// A collection as one member has it.
+/// One member's replica of a collection.
 ///
-/// The first command that is applied settles the types of keys and priorities: every later one with others is refused, by all members alike,
-/// since the log alone has decided. Values may be written by several types.
+/// The first applied command fixes the types of keys and priorities. All members reject later
+/// commands with different key types, because the decision depends only on the log. Values may be
+/// written with several types.
 ///
-/// A member with other key types records a [conflict](Self::conflict) and must stop, because its
-/// contents differ from those of the other members.
+/// A member with different key types records a [conflict](Self::conflict) and must stop, because
+/// its contents differ from those of the other members.
 ///
 /// A value that the local type cannot decode is not a conflict yet, because a later entry of the
-/// log may replace it. The machine stores the bytes and applies commands exactly like every other
-/// member, but [hides](Self::is_hidden) the contents until the caller has caught up and
+/// log may replace it. The state machine stores the bytes and applies commands exactly like every
+/// other member, but [hides](Self::is_hidden) the contents until the caller has caught up and
 /// [validates](Self::validate) them.
 pub struct Machine {
     contents: Box<dyn Contents>,
-    /// Contents as they begin.
+    /// Creates empty contents.
     empty: fn() -> Box<dyn Contents>,
-    /// This build's element types.
+    /// The local element types.
     types: Arc<Types>,
-    /// What the collection is written by.
+    /// The replicated schemas of the collection.
     schemas: Arc<Schemas>,
     conflict: Option<SchemaConflict>,
     /// The last contents that were entirely decodable, while the current ones may not be.
@@ -48,13 +49,13 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// One of a collection to which nothing was applied yet.
+    /// Creates the state machine of an empty collection.
     #[must_use]
     pub fn new<C: Collection>() -> Self {
         Self::of(C::empty, C::types())
     }
 
-    /// One that begins with contents that are `empty`, of these element types.
+    /// Creates a state machine from a constructor of empty contents and the element types.
     fn of(empty: fn() -> Box<dyn Contents>, types: Types) -> Self {
         Self {
             contents: empty(),
@@ -67,29 +68,31 @@ impl Machine {
         }
     }
 
-    /// The element types of this build.
+    /// Returns the local element types.
     #[must_use]
     pub const fn types(&self) -> &Arc<Types> {
         &self.types
     }
 
-    /// What the collection is written by.
+    /// Returns the replicated schemas of the collection.
     #[must_use]
     pub const fn schemas(&self) -> &Arc<Schemas> {
         &self.schemas
     }
 
-    /// The latest changes.
+    /// Returns the most recent changes.
     pub const fn history(&self) -> &History<AnyChange> {
         &self.history
     }
 
-    /// The present state is that of `index`: changes above it are told from now on, where the state was replaced.
+    /// Sets the log index of the current state. If the state was replaced, the history resumes
+    /// after this index.
     pub fn begin_history(&mut self, index: Index) {
         self.history.begin(index);
     }
 
-    /// Why this member cannot have what the collection holds, if it cannot.
+    /// Returns the schema conflict that prevents this member from replicating the collection, if
+    /// any.
     #[must_use]
     pub const fn conflict(&self) -> Option<&SchemaConflict> {
         self.conflict.as_ref()
@@ -122,10 +125,12 @@ impl Machine {
         self.last_decodable.clone().unwrap_or_else(|| self.freeze())
     }
 
-    /// Applies a command that is at `index`: all of it or nothing. Where there is a [conflict](Self::conflict) then, another thing may have come of it on
-    /// other members.
+    /// Applies the command at `index` atomically.
+    ///
+    /// If there is a [conflict](Self::conflict) afterwards, other members may have reached a
+    /// different outcome.
     pub fn apply(&mut self, index: Index, command: &Command) -> Outcome {
-        // Something is missing here that others have applied. Nobody is told of what comes after it.
+        // This member has missed a command that others applied. Later outcomes are never reported.
         if self.conflict.is_some() {
             return Outcome::Malformed;
         }
@@ -165,10 +170,10 @@ impl Machine {
         outcome
     }
 
-    /// Sees to it that the collection is written by the schemas of a command.
+    /// Ensures that the collection has the schemas that `command` uses.
     ///
     /// # Errors
-    /// What comes of the command where it cannot be.
+    /// Returns the outcome of the command if its schemas cannot be registered.
     fn admit(&mut self, command: &Command) -> Result<(), Outcome> {
         let settled = self.schemas.keys().map(|keys| keys.fingerprint);
         if settled == Some(command.keys) && self.schemas.named(command.values).is_some() {
@@ -201,7 +206,7 @@ impl Machine {
             undecodable: None,
         });
         self.contents.each_item(&mut |item| {
-            // Nothing is written of elements, so nothing fails.
+            // The scan does not encode elements, so it cannot fail.
             let _ = item.encode(&mut encoder);
             encoder.bytes.clear();
         });
@@ -222,10 +227,10 @@ impl Machine {
         }
     }
 
-    /// Whether this build can have the contents that [chunks](Frozen::chunks) hold.
+    /// Checks whether the local types can decode the contents of a [snapshot](Frozen::chunks).
     ///
     /// # Errors
-    /// Why not.
+    /// Fails if the chunks are malformed or incompatible with the local types.
     pub fn can_restore(&self, chunks: &[Bytes]) -> Result<(), RestoreError> {
         let (_, conflict) = snapshot::read(chunks, &mut *(self.empty)(), &self.types, false)?;
         conflict.map_or(Ok(()), |conflict| Err(RestoreError(conflict.to_string())))
@@ -252,10 +257,11 @@ impl Machine {
     }
 
     /// Replaces the contents with those of a [snapshot](Frozen::chunks). Undecodable values
-    /// [hide](Self::is_hidden) the contents, and other key types are a [conflict](Self::conflict).
+    /// [hide](Self::is_hidden) the contents, and different key types are a
+    /// [conflict](Self::conflict).
     ///
     /// # Errors
-    /// Where they hold none. Nothing was changed then.
+    /// Fails without a change if the chunks are malformed.
     pub fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError> {
         let mut contents = (self.empty)();
         let (mut schemas, mut conflict) =
@@ -277,7 +283,7 @@ impl Machine {
     }
 }
 
-/// Why a collection with these schemas has other keys than this build, if it has.
+/// Returns the conflict if the key schemas in `schemas` differ from the local key types.
 pub(super) fn keys_conflict(schemas: &Schemas, types: &Types) -> Option<SchemaConflict> {
     let keys = schemas.keys()?;
     let are_ours = keys.fingerprint == types.fingerprints.keys;

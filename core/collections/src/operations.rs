@@ -1,4 +1,4 @@
-//! What a writer asks for, on its way to a command.
+//! Builds commands from a writer's operations.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,18 +16,18 @@ use super::types::Types;
 pub struct Operations {
     encoded: BytesMut,
     count: u32,
-    /// Why one of them is missing.
+    /// The error of the first operation that could not be encoded.
     error: Option<Unwritable>,
-    /// Where the values are.
+    /// The byte ranges of the values.
     values: Vec<Range<usize>>,
-    /// Where those are that exchanges expect.
+    /// The byte ranges of the expected values of conditional operations.
     expected: Vec<Range<usize>>,
-    /// What the values are written by; `None`: this build's own schema.
+    /// The schema of the values, or `None` for the local schema.
     written: Option<Arc<Written>>,
 }
 
 impl Operations {
-    /// None yet, whose values are written as others have written them.
+    /// Creates an empty list whose values are encoded with the given schema.
     pub fn with_values(written: Option<Arc<Written>>) -> Self {
         Self {
             written,
@@ -35,7 +35,7 @@ impl Operations {
         }
     }
 
-    /// Adds an operation, and gives its place.
+    /// Adds an operation and returns its index.
     pub fn push(&mut self, operation: &dyn Encode) -> u32 {
         let (len, values, expected) = (self.encoded.len(), self.values.len(), self.expected.len());
         let mut encoder = Encoder {
@@ -67,22 +67,22 @@ impl Operations {
         place
     }
 
-    /// How many there are.
+    /// Returns the number of operations.
     pub const fn count(&self) -> u32 {
         self.count
     }
 
-    /// How many bytes they take.
+    /// Returns the size of the encoded operations, in bytes.
     pub fn encoded_len(&self) -> usize {
         self.encoded.len()
     }
 
-    /// Why one of the operations could not be encoded, if that is so.
+    /// Returns the error of the first operation that could not be encoded, if any.
     pub const fn error(&self) -> Option<&Unwritable> {
         self.error.as_ref()
     }
 
-    /// Asks for all that could be encoded.
+    /// Converts the successfully encoded operations into a request.
     pub fn into_request(self) -> Request {
         Request {
             operations: self.encoded.freeze(),
@@ -95,7 +95,7 @@ impl Operations {
     }
 }
 
-/// Operations that are asked for, until they are applied or refused.
+/// A batch of operations that is in flight until it is applied or rejected.
 #[derive(Clone, Debug)]
 pub struct Request {
     operations: Bytes,
@@ -107,7 +107,8 @@ pub struct Request {
 }
 
 impl Request {
-    /// The command for a collection that has these schemas, as far as this node knows, from a build with these types.
+    /// Builds the command from the local `types` and this node's view of the collection's
+    /// `schemas`.
     #[must_use]
     pub fn command(&self, types: &Types, schemas: &Schemas) -> Command {
         let written = self.written.as_ref();
@@ -132,7 +133,7 @@ impl Request {
         }
     }
 
-    /// The values, and the schema that they are written in, unless that is none which can be described.
+    /// Returns the schema and the encoded values, or `None` if the schema is unavailable.
     pub fn values<'a>(
         &'a self,
         types: &'a Types,
@@ -145,7 +146,10 @@ impl Request {
         Some((schema, values.map(|at| &self.operations[at.clone()])))
     }
 
-    /// Notes whether these are values that the operations expect: whether this build's type reads the same of them.
+    /// Compares stored values with the expected values, and records the results for the next
+    /// command.
+    ///
+    /// Each stored value is re-encoded as the local type before the comparison.
     pub fn judge(&mut self, types: &Types, schemas: &Schemas, unjudged: &[Unjudged]) {
         let judged = unjudged.iter().map(|it| {
             let expected = self.expected.get(it.expected as usize);
@@ -162,7 +166,7 @@ impl Request {
         self.judged.extend(judged);
     }
 
-    /// The operations, to be asked for another time.
+    /// Converts the request back into operations, so that they can be resubmitted.
     pub fn into_operations(self) -> Operations {
         Operations {
             encoded: self.operations.into(),

@@ -1,12 +1,15 @@
-//! Whether keys and priorities can be compared.
+//! Checks that keys and priorities are comparable.
 //!
-//! Their `Ord` is the application's, and may panic: one that unwraps `partial_cmp` does so for `NaN`. So each is compared with itself, by who writes it and
-//! by each member. That alone is not enough: keys of two kinds may each have an order, and none together. So each is also compared with one that is there,
-//! before anything is changed, or with the first of the batch where nothing is.
+//! The application implements `Ord`, which may panic. For example, an implementation that unwraps
+//! `partial_cmp` panics on `NaN`. The writer and every member therefore compare each key with
+//! itself. That is not sufficient, because two kinds of keys can each be ordered without being
+//! comparable with each other. Before anything is changed, each key is also compared with a stored
+//! key, or with the first key of the batch if the collection is empty.
 //!
-//! That is the lowest one, which is the same on all members. Which keys a change meets besides is not: it depends on how the structure has come about, which
-//! differs between a member that has applied all commands and one that was given a snapshot. So there can be no common outcome where one of these comparisons
-//! panics, and the member stops as with any other panic.
+//! The stored key is the lowest one, which is identical on all members. The other keys that an
+//! operation is compared with depend on the shape of the tree, which differs between a member that
+//! applied all commands and a member that restored a snapshot. If one of those comparisons panics,
+//! members cannot agree on an outcome, so the member stops as it does after any other panic.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -16,10 +19,10 @@ use super::codec::Unreadable;
 use super::contents::Contents;
 use super::element::AnyKey;
 
-/// What keys are compared with, by the place of their type among those of a collection.
+/// The reference keys that decoded keys are compared with, indexed by key type.
 pub(super) struct Order<'a> {
     contents: &'a dyn Contents,
-    /// The first that have come.
+    /// The first decoded key of each key type.
     first: [Option<AnyKey>; 2],
 }
 
@@ -31,11 +34,12 @@ impl<'a> Order<'a> {
         }
     }
 
-    /// Compares a key with itself, and with another one.
+    /// Compares a key with itself and with the reference key of its type.
     ///
     /// # Errors
-    /// [`Unreadable::Unordered`] where that does not go with the other one; [`Unreadable::Refused`] where it does not go with itself, which it did
-    /// where it was written.
+    /// Returns [`Unreadable::Unordered`] if the key is not comparable with the reference key.
+    /// Returns [`Unreadable::Refused`] if the key does not equal itself, although it did on the
+    /// writer.
     pub(super) fn check(&mut self, place: u8, key: &AnyKey) -> Result<(), Unreadable> {
         if key.is_plain() {
             return Ok(());
@@ -43,7 +47,8 @@ impl<'a> Order<'a> {
         if !is_ordered(key, key) {
             return Err(Unreadable::Refused(ReadError::Refused {
                 path: "key".to_owned(),
-                reason: "it cannot be compared with itself here, and could be where it was written"
+                reason: "the key cannot be compared with itself on this node, although it could on \
+                     the writer"
                     .to_owned(),
             }));
         }
@@ -60,7 +65,7 @@ impl<'a> Order<'a> {
     }
 }
 
-/// Whether a key is equal to another one that it must be equal to.
+/// Returns whether `key` compares equal to `same` without panicking.
 pub(super) fn is_ordered(key: &AnyKey, same: &AnyKey) -> bool {
     catch_unwind(AssertUnwindSafe(|| key.cmp(same).is_eq())).unwrap_or(false)
 }

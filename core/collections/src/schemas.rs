@@ -1,4 +1,4 @@
-//! The schemas that a collection is written by: a part of its state, equal on all members.
+//! The schemas of a collection's elements. They are replicated state, identical on all members.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,24 +14,27 @@ use super::fingerprint::Fingerprint;
 use super::snapshot::malformed;
 use super::types::Types;
 
-/// So many schemas of values there are at most: as many as there are numbers.
+/// The maximum number of value schemas, which is the range of the one-byte schema number.
 const VALUES_MAX: usize = 256;
 
-/// From so many on those go that no value is written by: a node that still writes by one introduces it again. Fewer stay, so that a few
-/// programs that take turns need not.
+/// The number of value schemas at which unused schemas are evicted.
+///
+/// A node that still uses an evicted schema registers it again. Below this limit, unused schemas
+/// are retained so that a few alternating application versions do not have to.
 const VALUES_KEPT: usize = 8;
 
-/// The schemas of values have so many bytes together at most.
+/// The maximum total size of the value schemas, in bytes.
 const VALUES_BYTES_MAX: usize = 4 << 20;
 
 /// The schemas of a collection.
 #[derive(Clone, Debug, Default)]
 pub struct Schemas {
-    /// Those of keys and priorities, once a command has settled them.
+    /// The schemas of keys and priorities, once a command has fixed them.
     keys: Option<Keys>,
-    /// Those of values, the latest introduced last.
+    /// The value schemas, in order of registration.
     values: Vec<Arc<Written>>,
-    /// Those that went last. What was taken out of the collection may still be on its way to who has asked for it.
+    /// The most recently evicted schemas. Replies that are still in flight may contain removed
+    /// values that use them.
     gone: Vec<Arc<Written>>,
 }
 
@@ -43,20 +46,20 @@ pub(super) struct Keys {
     pub(super) schemas: Vec<Option<Schema>>,
 }
 
-/// A schema that values are written by.
+/// A registered value schema.
 #[derive(Debug)]
 pub struct Written {
     pub(super) fingerprint: Fingerprint,
-    /// Stands for it in snapshots.
+    /// The number that identifies the schema in snapshots.
     pub(super) number: u8,
-    /// As the first who has written by it has described it; nothing where that was too long.
+    /// The schema as its first writer encoded it, or empty if the schema was too large.
     pub(super) bytes: Bytes,
     pub(super) schema: Option<Schema>,
-    /// Whether this build's values are written by it.
+    /// Whether this is the schema of the local value type.
     pub(super) is_ours: bool,
 }
 
-/// By which node it was described, and in which bytes, makes no difference.
+/// Equality depends only on the fingerprint, not on the registering node or the encoded bytes.
 impl PartialEq for Written {
     fn eq(&self, other: &Self) -> bool {
         self.fingerprint == other.fingerprint
@@ -65,7 +68,7 @@ impl PartialEq for Written {
 
 impl Eq for Written {}
 
-/// The schemas as snapshots have them.
+/// The snapshot representation of the schemas.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Encoded {
     keys: Option<(Fingerprint, Vec<Bytes>)>,
@@ -111,7 +114,7 @@ impl Written {
     }
 }
 
-/// The schema that is described; `None` where it was too long to be.
+/// Decodes a schema. Returns `None` if the schema was too large to be encoded.
 fn read(bytes: &Bytes) -> Result<Option<Schema>, DecodeError> {
     match bytes.is_empty() {
         true => Ok(None),
@@ -119,41 +122,41 @@ fn read(bytes: &Bytes) -> Result<Option<Schema>, DecodeError> {
     }
 }
 
-/// The schema is another one than was named.
+/// Returns the error for a schema that does not match its fingerprint.
 const fn another() -> DecodeError {
     DecodeError::Malformed(postcard::Error::SerdeDeCustom)
 }
 
 impl Schemas {
-    /// Those of keys and priorities, once a command has settled them.
+    /// Returns the schemas of keys and priorities, once a command has fixed them.
     pub(super) const fn keys(&self) -> Option<&Keys> {
         self.keys.as_ref()
     }
 
-    /// Those of values.
+    /// Returns the value schemas.
     pub fn values(&self) -> impl Iterator<Item = &Arc<Written>> {
         self.values.iter()
     }
 
-    /// Those by which this build's values are not written, as far as they can be described.
+    /// Returns the available value schemas other than that of the local type.
     pub fn of_others(&self) -> impl Iterator<Item = &Schema> + Clone {
         let others = self.values.iter().filter(|it| !it.is_ours);
         others.filter_map(|it| it.schema.as_ref())
     }
 
-    /// Whether the keys are settled.
+    /// Returns whether a command has fixed the key types.
     #[must_use]
     pub const fn are_settled(&self) -> bool {
         self.keys.is_some()
     }
 
-    /// The one of values that is so named.
+    /// Returns the value schema with this fingerprint.
     pub(super) fn named(&self, fingerprint: Fingerprint) -> Option<&Arc<Written>> {
         let mut latest_first = self.values.iter().rev();
         latest_first.find(|it| it.fingerprint == fingerprint)
     }
 
-    /// The same, also where it has just gone.
+    /// Like [`named`](Self::named), but also searches the most recently evicted schemas.
     pub(super) fn remembered(&self, fingerprint: Fingerprint) -> Option<&Arc<Written>> {
         let gone = || self.gone.iter().find(|it| it.fingerprint == fingerprint);
         self.named(fingerprint).or_else(gone)
@@ -163,16 +166,18 @@ impl Schemas {
         self.values.iter().find(|it| it.number == number)
     }
 
-    /// The number of the one by which this build's values are written.
+    /// Returns the number of the local value schema, if it is registered.
     pub(super) fn ours(&self) -> Option<u8> {
         self.values.iter().find(|it| it.is_ours).map(|it| it.number)
     }
 
-    /// The schemas with those that a command introduces. All members come to the same, whatever their own types are; `are_used` tells by which
-    /// numbers there are values.
+    /// Returns a copy that includes the schemas that a command registers.
+    ///
+    /// All members reach the same result regardless of their local types. `are_used` returns the
+    /// numbers of the schemas that stored values use.
     ///
     /// # Errors
-    /// What comes of the command then.
+    /// Returns the outcome of the command if the schemas cannot be registered.
     pub(super) fn with(
         &self,
         introduction: &Introduction,
@@ -195,7 +200,7 @@ impl Schemas {
         if self.named(values).is_some() {
             return Ok(schemas);
         }
-        // The writer must have applied the introductions of all other types. An application with
+        // The writer must have applied the registrations of all other types. An application with
         // the wrong type then finds their values and stops before it has written anything.
         let known = &introduction.known[..introduction.known.len().min(VALUES_MAX)];
         if !self.values.iter().all(|it| known.contains(&it.fingerprint)) {
@@ -216,7 +221,8 @@ impl Schemas {
         Ok(schemas)
     }
 
-    /// Drops those that no value is written by, the oldest first, until few enough are left.
+    /// Evicts unused schemas, oldest first, until fewer than `VALUES_KEPT` remain or all are in
+    /// use.
     fn drop_unused(&mut self, are_used: &BTreeSet<u8>) {
         self.gone.clear();
         let mut too_many = self.values.len() + 1 - VALUES_KEPT;
@@ -230,7 +236,7 @@ impl Schemas {
         }
     }
 
-    /// The schemas for a snapshot.
+    /// Returns the snapshot representation.
     pub(super) fn encoded(&self) -> Encoded {
         let keys = self.keys.as_ref();
         let values = self.values.iter();
@@ -242,10 +248,10 @@ impl Schemas {
         }
     }
 
-    /// The schemas of a snapshot.
+    /// Restores the schemas from a snapshot.
     ///
     /// # Errors
-    /// Where these are none.
+    /// Fails if a schema is malformed or duplicated.
     pub(super) fn decoded(encoded: Encoded, ours: &Types) -> Result<Self, RestoreError> {
         let keys = encoded.keys.map(|(name, bytes)| Keys::new(name, bytes));
         let mut schemas = Self {
@@ -254,7 +260,7 @@ impl Schemas {
         };
         for (number, fingerprint, bytes) in encoded.values {
             if schemas.numbered(number).is_some() || schemas.named(fingerprint).is_some() {
-                return Err(malformed("it has a schema twice"));
+                return Err(malformed("the snapshot contains a duplicate schema"));
             }
             let written = Written::new(fingerprint, number, bytes, ours);
             let written = written.map_err(|error| malformed(&error))?;
@@ -268,7 +274,7 @@ impl Schemas {
 mod tests {
     use super::*;
 
-    /// The schema of `[u8; len]`, described.
+    /// Returns the encoded schema of `[u8; len]`.
     fn described(len: u8) -> Bytes {
         let bytes = smalti_base::wire::encode(&(6_u8, u32::from(len), 1_u8, 6_u8, 0_u8)).unwrap();
         let schema = Schema::from_bytes(&bytes).unwrap();
@@ -278,11 +284,11 @@ mod tests {
         bytes.into()
     }
 
-    fn named(len: u8) -> Fingerprint {
+    fn fingerprint_of(len: u8) -> Fingerprint {
         Fingerprint::of(&Schema::from_bytes(&described(len)).unwrap())
     }
 
-    /// Introduces `[u8; len]` where there are values by the schemas of these numbers.
+    /// Registers `[u8; len]` while stored values use the schemas with the numbers in `used`.
     fn introduce(
         schemas: &Schemas,
         len: u8,
@@ -294,7 +300,7 @@ mod tests {
             values: described(len),
             known: schemas.values().map(|it| it.fingerprint).collect(),
         };
-        let names = (types.fingerprints.keys, named(len));
+        let names = (types.fingerprints.keys, fingerprint_of(len));
         schemas.with(&introduction, names, &types, || used.into_iter().collect())
     }
 
@@ -309,19 +315,19 @@ mod tests {
         for len in 0..8 {
             schemas = introduce(&schemas, len, []).unwrap();
         }
-        assert_eq!(schemas.values().count(), 8, "a few stay");
+        assert_eq!(schemas.values().count(), 8, "unused schemas are retained up to the limit");
         let next = introduce(&schemas, 8, [0, 2]).unwrap();
-        let expected = [0, 2, 3, 4, 5, 6, 7].map(|number| (number, named(number)));
-        let expected = [&expected[..], &[(1, named(8))]].concat();
+        let expected = [0, 2, 3, 4, 5, 6, 7].map(|number| (number, fingerprint_of(number)));
+        let expected = [&expected[..], &[(1, fingerprint_of(8))]].concat();
         assert_eq!(
             all(&next),
             expected,
-            "the oldest goes, and leaves its number"
+            "the oldest unused schema is evicted and its number is reused"
         );
-        assert!(next.named(named(1)).is_none() && next.remembered(named(1)).is_some());
-        // Its writers introduce it again.
+        assert!(next.named(fingerprint_of(1)).is_none() && next.remembered(fingerprint_of(1)).is_some());
+        // Writers of the evicted schema register it again.
         let again = introduce(&next, 1, 0..=7).unwrap();
-        assert_eq!(all(&again).last(), Some(&(8, named(1))));
+        assert_eq!(all(&again).last(), Some(&(8, fingerprint_of(1))));
     }
 
     #[test]
@@ -347,7 +353,7 @@ mod tests {
     fn a_schema_that_is_not_what_it_is_called_is_refused() {
         let types = Types::new::<u8>(Vec::new());
         let introduction = types.introduction(&Schemas::default(), None);
-        let names = (types.fingerprints.keys, named(3));
+        let names = (types.fingerprints.keys, fingerprint_of(3));
         let refused = Schemas::default().with(&introduction, names, &types, BTreeSet::new);
         assert_eq!(refused.err(), Some(Outcome::Malformed));
     }

@@ -1,8 +1,9 @@
-//! Contents as chunks of bytes, and back.
+//! Converts contents to and from snapshot chunks.
 //!
-//! The first chunk has the schemas that the collection is written by. Each further one holds items of the collection, in their order:
-//! how many, and then one after the other, each value as it was written, behind the number of its schema. Where one chunk ends and the next begins follows
-//! from the contents and the length that is asked for, so that members with equal contents have equal chunks, whatever their own types are.
+//! The first chunk contains the collection's schemas. Each later chunk contains an item count
+//! followed by that many items, in order. Every value is stored as its writer encoded it, prefixed
+//! with its schema number. Chunk boundaries depend only on the contents and the requested length,
+//! so members with equal contents produce equal chunks regardless of their local types.
 
 use std::sync::Arc;
 
@@ -17,10 +18,10 @@ use super::machine::keys_conflict;
 use super::schemas::Schemas;
 use super::types::{SchemaConflict, Types};
 
-/// Items in one chunk, at most.
+/// The maximum number of items in a chunk.
 const ITEMS_MAX: u32 = 65_536;
 
-/// The contents of a collection at one moment.
+/// An immutable snapshot of a collection's contents and schemas.
 #[derive(Clone)]
 pub struct Frozen {
     pub(super) schemas: Arc<Schemas>,
@@ -28,13 +29,17 @@ pub struct Frozen {
 }
 
 impl Frozen {
-    /// The contents, as the collection that they are of.
+    /// Converts the contents into the typed collection `C`.
     pub fn into_collection<C: Collection>(self) -> C {
         C::of(self.contents)
     }
 
-    /// All as chunks of about `len` bytes, each longer by one item at most. What is longer than a command, as an entry of a queue can
-    /// be that has come by two, is in a chunk of its own: two commands are as much as members take for one.
+    /// Encodes the snapshot as chunks of about `len` bytes. A chunk exceeds `len` by at most one
+    /// item.
+    ///
+    /// An item that is larger than a command gets its own chunk, because members accept chunks only
+    /// up to the size of two commands. A queue entry that two commands have written can be that
+    /// large.
     #[must_use]
     pub fn chunks(&self, len: usize) -> Vec<Bytes> {
         let schemas = wire::encode(&self.schemas.encoded());
@@ -45,10 +50,10 @@ impl Frozen {
         let mut count = 0;
         self.contents.each_item(&mut |item| {
             let before = chunk.bytes.len();
-            // What is in the collection was decoded before: that it cannot be encoded is a defect
-            // of its type's.
+            // The elements were decoded before, so an encoding failure is a bug in the element
+            // type.
             let appended = item.encode(&mut chunk);
-            appended.expect("what was decoded must be encodable");
+            appended.expect("a decoded value must be encodable");
             if count > 0 && chunk.bytes.len() - before > COMMAND_LEN_MAX {
                 let long = chunk.bytes.split_off(before);
                 chunks.push(closed(count, &chunk.bytes));
@@ -68,10 +73,10 @@ impl Frozen {
     }
 }
 
-/// The collection whose contents chunks hold.
+/// Decodes snapshot chunks as the typed collection `C`.
 ///
 /// # Errors
-/// Where they hold none, or other ones than these types can read.
+/// Fails if the chunks are malformed or incompatible with the types of `C`.
 pub fn collection<C: Collection>(chunks: &[Bytes]) -> Result<C, RestoreError> {
     let mut contents = C::empty();
     match read(chunks, &mut *contents, &C::types(), false)? {
@@ -80,11 +85,13 @@ pub fn collection<C: Collection>(chunks: &[Bytes]) -> Result<C, RestoreError> {
     }
 }
 
-/// Puts what chunks hold to contents that are empty, and gives the schemas that it is written by, or why this build's types cannot have it.
+/// Restores `chunks` into empty `contents`. Returns the schemas, and the conflict if the local
+/// types are incompatible.
+///
 /// If `is_lenient` is set, values that the local type cannot decode are stored as bytes.
 ///
 /// # Errors
-/// Where they hold none.
+/// Fails if the chunks are malformed.
 pub(super) fn read(
     chunks: &[Bytes],
     contents: &mut dyn Contents,
@@ -93,11 +100,11 @@ pub(super) fn read(
 ) -> Result<(Schemas, Option<SchemaConflict>), RestoreError> {
     let (schemas, chunks) = chunks
         .split_first()
-        .ok_or_else(|| malformed("it is empty"))?;
+        .ok_or_else(|| malformed("the snapshot is empty"))?;
     let schemas = wire::decode(schemas).map_err(|error| malformed(&error))?;
     let schemas = Schemas::decoded(schemas, types)?;
     if !schemas.are_settled() && !chunks.is_empty() {
-        return Err(malformed("it holds items of no type"));
+        return Err(malformed("the snapshot has items but no key schemas"));
     }
     if let Some(conflict) = keys_conflict(&schemas, types) {
         return Ok((schemas, Some(conflict)));
@@ -124,7 +131,7 @@ fn put_all(
     from.is_lenient = is_lenient;
     let count: u32 = from.next().map_err(|error| malformed(&error))?;
     if count == 0 || count > ITEMS_MAX {
-        return Err(malformed("a chunk holds no items, or too many").into());
+        return Err(malformed("a chunk is empty or has too many items").into());
     }
     for _ in 0..count {
         contents.put(&mut from)?;
@@ -132,7 +139,7 @@ fn put_all(
     if from.values.is_empty() {
         Ok(())
     } else {
-        Err(malformed("something follows the items of a chunk").into())
+        Err(malformed("a chunk has trailing bytes").into())
     }
 }
 
@@ -142,7 +149,7 @@ fn closed(count: u32, items: &[u8]) -> Bytes {
     Bytes::from(chunk)
 }
 
-/// Why chunks are refused.
+/// Returns the error for a malformed snapshot.
 pub(super) fn malformed(why: &(impl ToString + ?Sized)) -> RestoreError {
     RestoreError(why.to_string())
 }

@@ -1,4 +1,4 @@
-//! The element types of this build.
+//! The local element types.
 
 use bytes::{Bytes, BytesMut};
 use serde::Serialize;
@@ -11,43 +11,48 @@ use super::command::Introduction;
 use super::fingerprint::Fingerprint;
 use super::schemas::Schemas;
 
-/// The element types of a collection, as this build has them.
+/// The element types of a collection in this build of the application.
 #[derive(Clone)]
 pub struct Types {
-    /// Those of keys and priorities, and what they are called.
+    /// The labels and schemas of the key and priority types.
     keys: Vec<(&'static str, &'static Schema)>,
     values: TypeInfo,
     rewrite: fn(&[u8], &Schema) -> Result<BytesMut, ReadError>,
     pub(super) fingerprints: Fingerprints,
 }
 
-/// What a command says of the types of who has written it.
+/// The fingerprints with which a command identifies its writer's types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Fingerprints {
-    /// All keys and priorities together.
+    /// The combined fingerprint of all key and priority types.
     pub(super) keys: Fingerprint,
     pub(super) values: Fingerprint,
 }
 
-/// This build's element types cannot be those of the collection. The node takes no part in it any more, and the others go on.
+/// An incompatibility between this node's element types and those of the collection.
+///
+/// The node stops participating in the collection. The other nodes continue.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SchemaConflict {
-    /// The keys, priorities or items of a set are of another type. These must be the same on all nodes, since their order decides where they lie.
+    /// The keys, priorities or set items have a different type. These types must be identical on
+    /// all nodes, because they determine the order of the elements.
     #[error(
-        "the collection has other keys than this node, {0}: use the type that it was created with, or another id"
+        "the collection has different key types than this node, {0}; use the original key types \
+         or a different id"
     )]
     Keys(Difference),
     /// The collection contains a value or a key that the local type cannot decode. Values that have
     /// been replaced or removed do not count.
     #[error(
-        "this node cannot read what the collection holds, {0}: run a program whose type can, or use another id"
+        "this node cannot decode the contents of the collection, {0}; use a compatible type or a \
+         different id"
     )]
     IncompatibleSchema(ReadError),
 }
 
 impl Types {
-    /// Values of type `V`, beside keys of these types.
+    /// Creates the element types for values of type `V` and the given key types.
     pub fn new<V: Value>(keys: Vec<(&'static str, &'static Schema)>) -> Self {
         let values = TypeInfo::of::<V>();
         let fingerprints = Fingerprints {
@@ -62,7 +67,7 @@ impl Types {
         }
     }
 
-    /// That of values.
+    /// Returns the value type.
     pub const fn values(&self) -> TypeInfo {
         self.values
     }
@@ -72,7 +77,7 @@ impl Types {
         self.keys.iter().map(|(_, schema)| described(schema))
     }
 
-    /// Why keys of these schemas are no keys of this build's.
+    /// Describes how the key schemas `theirs` differ from the local key types.
     pub(super) fn keys_differ(&self, theirs: &[Option<Schema>]) -> SchemaConflict {
         let mut pairs = self.keys.iter().zip(theirs);
         let difference = pairs.find_map(|((what, ours), theirs)| match theirs {
@@ -87,8 +92,8 @@ impl Types {
         }))
     }
 
-    /// Returns the introduction of the local types to a collection that has `schemas`. `values`
-    /// overrides the description of the value type.
+    /// Returns the registration of the local types with a collection that has `schemas`. `values`
+    /// overrides the encoded schema of the value type.
     pub(super) fn introduction(&self, schemas: &Schemas, values: Option<&Bytes>) -> Introduction {
         Introduction {
             keys: self.key_schemas().collect(),
@@ -99,10 +104,10 @@ impl Types {
         }
     }
 
-    /// The value that `written` is by another schema, as this build's type writes it.
+    /// Re-encodes the value `written`, which has the schema `by`, as the local type.
     ///
     /// # Errors
-    /// Where this build's type cannot read it.
+    /// Fails if the local type cannot decode the value.
     pub(super) fn rewrite(&self, written: &[u8], by: &Schema) -> Result<BytesMut, ReadError> {
         (self.rewrite)(written, by)
     }
@@ -123,7 +128,7 @@ fn rewrite<V: Serialize + DeserializeOwned>(
     }
 }
 
-/// A schema as commands and snapshots have it; nothing where it is too long.
+/// Encodes a schema for commands and snapshots. The result is empty if the schema is too large.
 fn described(schema: &Schema) -> Bytes {
     schema.to_bytes().unwrap_or_default().into()
 }
@@ -132,6 +137,6 @@ fn undescribed(what: &str, ours: &Schema) -> Difference {
     Difference {
         path: ours.name().unwrap_or(what).to_owned(),
         remote: "a type that cannot be described".to_owned(),
-        local: "another one".to_owned(),
+        local: "a different type".to_owned(),
     }
 }

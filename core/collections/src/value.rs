@@ -1,10 +1,12 @@
-//! Values, by whichever schema they are written.
+//! Values together with their writer's schema.
 //!
-//! What a collection holds of a value is the bytes that its writer has written, and their schema: so it is the same on members of all builds. Where the
-//! schema is this build's own, the value as its type has it stands for both. Where it is another one, all three are kept.
+//! A collection stores each value as the bytes that its writer encoded and their schema, so the
+//! state is identical on members of all builds. If the schema is the local one, the decoded value
+//! represents both. Otherwise the bytes, the schema and the decoded value are all retained.
 //!
-//! A value that the local type cannot decode is stored with the decoding error. It never reaches
-//! the application, because the [machine](super::Machine) hides contents that may include one.
+//! A value that the local type cannot decode is stored with the decoding error. Such a value never
+//! reaches the application, because the [state machine](super::Machine) hides contents that may
+//! include one.
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,21 +21,21 @@ use super::element::{Element, Held, TypeOf};
 use super::fingerprint::Fingerprint;
 use super::schemas::Written;
 
-/// A [`Value`] of any type. A clone is the same value.
+/// A type-erased [`Value`]. Clones share the value.
 #[derive(Clone)]
 pub enum AnyValue {
-    /// It is written by the schema of this build's type.
+    /// A value that has the schema of the local type.
     Ours(Held<dyn Element>),
-    /// A value that has another schema, or that the local type cannot decode.
+    /// A value that has a different schema, or that the local type cannot decode.
     Theirs(Arc<Foreign>),
 }
 
-/// The type of values.
+/// The decoder of a value type.
 pub(super) type ValueType = TypeOf<Held<dyn Element>>;
 
-/// A value that another type has written.
+/// A value that was written with a different type.
 pub struct Foreign {
-    /// As this build's type reads it.
+    /// The value decoded as the local type, or the decoding error.
     value: Result<Held<dyn Element>, Box<ReadError>>,
     written: Box<[u8]>,
     by: Arc<Written>,
@@ -45,12 +47,12 @@ fn hidden() -> ! {
 }
 
 impl AnyValue {
-    /// A value whose type is known here for the last time.
+    /// Erases the type of a value.
     pub fn new<T: Value>(value: T) -> Self {
         Self::Ours(Held::value(value))
     }
 
-    /// As this build's type has it.
+    /// Returns the value decoded as the local type.
     fn held(&self) -> &Held<dyn Element> {
         match self {
             Self::Ours(value) => value,
@@ -58,12 +60,12 @@ impl AnyValue {
         }
     }
 
-    /// The value as what it is.
+    /// Downcasts the value to its concrete type.
     pub fn get<T: 'static>(&self) -> &T {
         self.held().get()
     }
 
-    /// The value as one of its own, cloned where others hold it too.
+    /// Converts into an owned value, cloning it if it is shared.
     pub fn into_owned<T: Value>(self) -> T {
         match self {
             Self::Ours(value) => value.into_owned(),
@@ -75,7 +77,7 @@ impl AnyValue {
         }
     }
 
-    /// The other schema that it is written by, if it is.
+    /// Returns the writer's schema if the value is stored as its writer's bytes.
     pub fn written(&self) -> Option<&Arc<Written>> {
         match self {
             Self::Ours(_) => None,
@@ -83,12 +85,12 @@ impl AnyValue {
         }
     }
 
-    /// The number of that schema.
+    /// Returns the number of the schema that [`written`](Self::written) returns.
     pub fn number(&self) -> Option<u8> {
         self.written().map(|by| by.number)
     }
 
-    /// Appends what was written.
+    /// Appends the value as its writer encoded it.
     pub(super) fn append(&self, to: &mut BytesMut) -> Result<(), EncodeError> {
         match self {
             Self::Ours(value) => value.append(to),
@@ -99,7 +101,7 @@ impl AnyValue {
         }
     }
 
-    /// Whether this is what was written.
+    /// Returns whether the writer encoded the value as `bytes`.
     pub(super) fn is_written_as(&self, bytes: &[u8]) -> bool {
         match self {
             Self::Ours(value) => value.is_encoded_as(bytes),
@@ -107,20 +109,20 @@ impl AnyValue {
         }
     }
 
-    /// The schema that it is written by, where this build's own is `ours`.
+    /// Returns the fingerprint of the value's schema. `ours` is that of the local type.
     pub(super) fn schema(&self, ours: Fingerprint) -> Fingerprint {
         self.written().map_or(ours, |by| by.fingerprint)
     }
 }
 
-/// Whether this build's type takes them for equal.
+/// Compares the values as the local type.
 impl PartialEq for AnyValue {
     fn eq(&self, other: &Self) -> bool {
         self.held() == other.held()
     }
 }
 
-/// Values need not be printable.
+/// Values are not required to implement `Debug`.
 impl fmt::Debug for AnyValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("..")
@@ -138,10 +140,10 @@ impl Encode for AnyValue {
                 if written.is_none() {
                     self.held().append_exactly(bytes)?;
                 } else {
-                    // All values of a command are written by one schema.
+                    // All values of a command use the same schema.
                     assert!(
                         self.written() == written.as_ref(),
-                        "a value of another schema"
+                        "the value has a different schema than its command"
                     );
                     self.append(bytes)?;
                 }
@@ -162,7 +164,7 @@ impl Encode for AnyValue {
             }
             Purpose::Item { ours } => {
                 let number = self.written().map(|by| by.number).or(*ours);
-                // There is a value by it.
+                // The schema is registered, because a stored value uses it.
                 let number = number.ok_or(EncodeError::Failed(postcard::Error::WontImplement))?;
                 bytes.extend_from_slice(&[number]);
                 self.append(bytes)?;
@@ -225,21 +227,21 @@ impl Decode for AnyValue {
     }
 }
 
-/// The value that an exchange expects.
+/// The expected value of a conditional operation.
 pub enum Expected {
-    /// As a writer asks for it.
+    /// The value as the writer supplied it.
     Asked(AnyValue),
-    /// As members have it: the bytes, and which of a command's expected values it is.
+    /// The value as members decode it from a command.
     Written {
-        /// The bytes, by the schema of the command.
+        /// The bytes, encoded with the schema of the command.
         bytes: Bytes,
-        /// Its number.
+        /// The index among the command's expected values.
         number: u32,
     },
 }
 
 impl Expected {
-    /// A value whose type is known here for the last time.
+    /// Erases the type of an expected value.
     pub fn new<T: Value>(value: T) -> Self {
         Self::Asked(AnyValue::new(value))
     }
@@ -263,13 +265,14 @@ impl Decode for Expected {
     type Types = ValueType;
 
     fn decode(from: &mut Decoder<'_>, types: Self::Types, depth: u32) -> Result<Self, Unreadable> {
-        let start = from.place();
-        // Read for its end alone. It is as good a value as any other, so that members refuse the same.
+        let start = from.position();
+        // Only the end of the value is needed, but it is decoded like any other value so that all
+        // members reject the same input.
         AnyValue::decode(from, types, depth)?;
         let number = from.expected;
         from.expected += 1;
         Ok(Self::Written {
-            bytes: from.whole.slice(start..from.place()),
+            bytes: from.whole.slice(start..from.position()),
             number,
         })
     }

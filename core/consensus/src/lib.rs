@@ -2,7 +2,7 @@
 //!
 //! | Module | Contents |
 //! | --- | --- |
-//! | [`group`] | A node's membership in one group. Drivers run [`GroupMachine`](group::GroupMachine). |
+//! | [`group`] | One group on one node. Drivers run [`GroupMachine`](group::GroupMachine). |
 //! | `replica` | Applies the log to the application's state machine, with exactly-once sessions. |
 //! | [`raft`] | Elections, log replication, membership changes and catch-up. |
 //! | [`creation`] | Creates each group once, through a quorum of the bootstrap peers. |

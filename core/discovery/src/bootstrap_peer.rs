@@ -1,4 +1,4 @@
-//! The peer that a node joins through: a certain one, or any that answers at an address.
+//! Bootstrap peers, identified by id, by address, or by both.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -8,19 +8,33 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, PeerId};
 use smalti_base::wire::{HostAddr, ParsePeerAddrError, PeerAddr, parse_addresses};
 
-/// A peer to join through.
+/// A peer through which a node joins the network.
 ///
-/// Written like a [`PeerAddr`], `ID@IP:PORT` or `ID@HOST:PORT`, or without the id, `HOST:PORT`, where the network has a
-/// secret: the node that answers there and proves the secret is the peer. All that is given without an id must lead to one node.
-/// Or `ID` alone, where the peer is found by itself: in the local network, or by the DHT.
+/// A bootstrap peer is parsed from one of three formats:
+///
+/// - `ID@IP:PORT` or `ID@HOST:PORT`, like a [`PeerAddr`].
+/// - `IP:PORT` or `HOST:PORT`, which requires a network secret. Any node that responds at the
+///   address and proves the secret is accepted. All addresses in one such value must lead to the
+///   same node.
+/// - `ID`, in which case the address is looked up using mDNS or the DHT.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
+/// use smalti::discovery::BootstrapPeer;
+///
+/// let peer: BootstrapPeer = "seed.example.com:4433".parse()?;
+/// assert!(peer.id.is_none() && peer.has_address());
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct BootstrapPeer {
-    /// The peer. `None`: any that answers.
+    /// The peer's id, or `None` to accept any node that responds and proves the network secret.
     pub id: Option<PeerId>,
-    /// Where to try.
+    /// The IP addresses to dial.
     pub addresses: Vec<SocketAddr>,
-    /// Names of hosts where to try too, resolved anew at each dial.
+    /// The host names to dial. They are resolved again for each dial.
     pub hosts: Vec<HostAddr>,
 }
 
@@ -31,13 +45,14 @@ impl BootstrapPeer {
         !self.addresses.is_empty() || !self.hosts.is_empty()
     }
 
-    /// The peer, where its id is given.
+    /// Returns the peer's id and addresses, or `None` if the id is unknown.
     #[doc(hidden)]
     pub fn peer(&self) -> Option<PeerAddr> {
         self.id.map(|id| self.with_id(id))
     }
 
-    /// The same with the id that it has, or else with one that stands for whoever answers. Nobody has the key of that.
+    /// Returns the peer's id and addresses, using a placeholder id if the real id is unknown. No
+    /// node has the key for a placeholder id.
     #[doc(hidden)]
     pub fn stand_in(&self) -> PeerAddr {
         self.peer().unwrap_or_else(|| {

@@ -1,9 +1,9 @@
-//! All that a node knows of its peers.
+//! The catalog, which stores a node's view of its peers.
 //!
-//! The signed part is a join-semilattice: for each peer the entry of the greatest
-//! [precedence](VerifiedEntry::precedence) stays, so merging is commutative, associative and idempotent,
-//! and any exchange of entries in any order leads all nodes to the same catalog. A departure is an entry
-//! like any other, so it outranks what the peer had said before.
+//! The signed entries form a join-semilattice. For each peer, the entry with the highest
+//! [precedence](VerifiedEntry::precedence) wins, so merging is commutative, associative and
+//! idempotent, and all nodes converge regardless of the order in which they exchange entries. A
+//! departure is an ordinary entry (a tombstone), so it replaces the peer's earlier entries.
 
 use std::collections::BTreeSet;
 use std::ops::Deref;
@@ -17,7 +17,23 @@ use smalti_base::time::{Duration, Instant};
 use super::entry::{EntryVersion, PeerEntry, Status, VerifiedEntry};
 use super::range::{Fingerprint, PARTS, Range};
 
-/// What a node knows of its peers at one moment. Cloning it takes constant time.
+/// An immutable snapshot of the peers that a node knows. Cloning takes constant time.
+///
+/// The methods return only *visible* peers. A peer is visible unless it has left, its entry has
+/// expired, or its round-trip time exceeds [`Config::max_rtt`](crate::Config::max_rtt). The catalog
+/// is eventually consistent. By default, a crashed peer remains visible for up to 300 s.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
+/// use smalti::discovery::Catalog;
+///
+/// fn print_peers(catalog: &Catalog) {
+///     for peer in catalog.peers() {
+///         println!("{} at {:?}", peer.id(), peer.addresses());
+///     }
+/// }
+/// ```
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
     local: Option<PeerId>,
@@ -25,7 +41,7 @@ pub struct Catalog {
     unsigned: OrdMap<PeerId, Arc<PeerEntry>>,
     rtts: OrdMap<PeerId, Duration>,
     max_rtt: Option<Duration>,
-    /// Records whose peer is alive, this node's own among them.
+    /// The number of signed entries that are not tombstones, including this node's own.
     alive: usize,
     /// The encoded size of all signed entries.
     bytes: usize,
@@ -39,11 +55,11 @@ pub struct Catalog {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PeerInfo<'a> {
-    /// What is said of it.
+    /// The peer's catalog entry.
     pub entry: &'a PeerEntry,
-    /// It speaks for itself; else it was put in by hand.
+    /// Whether the peer signed the entry. An unsigned entry was inserted by the local application.
     pub is_signed: bool,
-    /// The smoothed round-trip time to it, where it has been measured.
+    /// The smoothed RTT to the peer, or `None` if it has not been measured yet.
     pub rtt: Option<Duration>,
 }
 
@@ -75,16 +91,16 @@ impl Deref for PeerInfo<'_> {
     }
 }
 
-/// An entry, and until when it counts.
+/// A signed entry and its expiry time.
 #[derive(Clone, Debug)]
 pub(super) struct Record {
     pub(super) entry: VerifiedEntry,
-    /// The entry's version, here again because it is what is asked for most often: in a large network
-    /// every look at an entry itself misses the processor's cache.
+    /// A copy of the entry's version, which is the most frequently read field. In a large network,
+    /// every access to the entry itself is a CPU cache miss.
     pub(super) version: EntryVersion,
-    /// When it will have reached the age at which it is purged.
+    /// The time at which the entry reaches the purge age.
     pub(super) expires: Instant,
-    /// When it is looked at for that: no later.
+    /// The record's key in the expiry index. This is never later than `expires`.
     pub(super) place: Instant,
 }
 
@@ -103,13 +119,14 @@ impl Catalog {
         }
     }
 
-    /// All visible peers but this node itself, in the order of their ids. A peer that is known by a
-    /// signed entry and an unsigned one is given once, by the signed.
+    /// Returns all visible peers except this node, in the order of [`iter`](Self::iter).
+    ///
+    /// If a peer has both a signed and an unsigned entry, only the signed entry is returned.
     pub fn peers(&self) -> impl Iterator<Item = &PeerEntry> {
         self.iter().filter(|entry| !self.is_local(&entry.id))
     }
 
-    /// Visible peers that speak for themselves, but this node.
+    /// Returns the signed entries of all visible peers except this node, ordered by id.
     pub fn signed_peers(&self) -> impl Iterator<Item = &VerifiedEntry> {
         self.signed
             .values()
@@ -117,7 +134,7 @@ impl Catalog {
             .filter(|entry| self.is_visible(entry) && !self.is_local(&entry.id))
     }
 
-    /// Peers that were put in by hand and have not spoken for themselves.
+    /// Returns the unsigned entries of visible peers that have no live signed entry, ordered by id.
     pub fn unsigned_peers(&self) -> impl Iterator<Item = &PeerEntry> {
         self.unsigned
             .values()
@@ -125,15 +142,16 @@ impl Catalog {
             .filter(|entry| self.is_by_hand_only(entry))
     }
 
-    /// All visible entries, this node's own among them: first those that are signed, in the order of
-    /// their ids, then those that are not.
+    /// Returns all visible entries, including this node's own.
+    ///
+    /// Signed entries come first, followed by unsigned entries. Each kind is ordered by id.
     pub fn iter(&self) -> impl Iterator<Item = &PeerEntry> {
         let signed = self.signed.values().map(|record| &record.entry);
         let signed = signed.filter(|entry| self.is_visible(entry));
         signed.map(|entry| &**entry).chain(self.unsigned_peers())
     }
 
-    /// What is known of `peer`, if it is visible.
+    /// Returns the entry of `peer`, or `None` if the peer is not visible.
     #[must_use]
     pub fn get(&self, peer: &PeerId) -> Option<&PeerEntry> {
         match self.get_signed(peer) {
@@ -145,7 +163,7 @@ impl Catalog {
         }
     }
 
-    /// What `peer` says of itself, if it is visible.
+    /// Returns the signed entry of `peer`, or `None` if the peer has none or is not visible.
     #[must_use]
     pub fn get_signed(&self, peer: &PeerId) -> Option<&VerifiedEntry> {
         let record = self.signed.get(peer)?;
@@ -160,13 +178,13 @@ impl Catalog {
         entry.is_departed().then_some(entry.incarnation)
     }
 
-    /// What this node says of itself.
+    /// Returns this node's own entry.
     #[must_use]
     pub fn local(&self) -> Option<&VerifiedEntry> {
         self.signed.get(&self.local?).map(|record| &record.entry)
     }
 
-    /// How many peers are visible, this node not counted.
+    /// Returns the number of visible peers, excluding this node.
     #[must_use]
     pub fn peers_count(&self) -> usize {
         if self.max_rtt.is_none() && self.unsigned.is_empty() {
@@ -176,13 +194,13 @@ impl Catalog {
         }
     }
 
-    /// The smoothed round-trip time to `peer`, where it has been measured.
+    /// Returns the smoothed round-trip time to `peer`, or `None` if it has not been measured yet.
     #[must_use]
     pub fn rtt(&self, peer: &PeerId) -> Option<Duration> {
         self.rtts.get(peer).copied()
     }
 
-    /// All that is known of `peer`, if it is visible.
+    /// Returns the entry and round-trip time of `peer`, or `None` if the peer is not visible.
     #[must_use]
     pub fn info(&self, peer: &PeerId) -> Option<PeerInfo<'_>> {
         Some(PeerInfo {
@@ -204,7 +222,7 @@ impl Catalog {
         touched
     }
 
-    /// Whether `peer` is the node that has this catalog.
+    /// Returns whether `peer` is the node that owns this catalog.
     pub(super) fn is_local(&self, peer: &PeerId) -> bool {
         self.local.as_ref() == Some(peer)
     }
@@ -219,14 +237,14 @@ impl Catalog {
             && !self.is_far(&entry.id)
     }
 
-    /// Whether `peer` is hidden because its round-trip time is above `max_rtt`.
+    /// Returns whether `peer` is hidden because its round-trip time exceeds `max_rtt`.
     #[doc(hidden)]
     pub fn is_far(&self, peer: &PeerId) -> bool {
         self.max_rtt
             .is_some_and(|max| self.rtts.get(peer).is_some_and(|rtt| *rtt > max))
     }
 
-    /// The very entry of `peer` that has this digest, where it is here.
+    /// Returns the stored entry of `peer` if its digest equals `digest`.
     pub(super) fn holding(
         &self,
         peer: &PeerId,
@@ -236,19 +254,19 @@ impl Catalog {
         (entry.digest() == digest).then_some(entry)
     }
 
-    /// What is here of `peer`, tombstones included.
+    /// Returns the record of `peer`, which may be a tombstone.
     pub(super) fn record(&self, peer: &PeerId) -> Option<&Record> {
         self.signed.get(peer)
     }
 
-    /// All signed entries whose peers lie in `range`, tombstones included.
+    /// Returns the records of all peers in `range`, including tombstones.
     pub(super) fn records(&self, range: &Range) -> impl Iterator<Item = &Record> {
         self.signed
             .range(range.first()..=range.last())
             .map(|(_, record)| record)
     }
 
-    /// How many signed entries are here, tombstones included.
+    /// Returns the number of signed entries, including tombstones.
     pub(super) fn len(&self) -> usize {
         self.signed.len()
     }
@@ -258,7 +276,7 @@ impl Catalog {
         self.bytes
     }
 
-    /// The first peer at or after `start`, going round at the end.
+    /// Returns the first record at or after `start`, wrapping around at the end of the id space.
     pub(super) fn next_from(&self, start: &PeerId) -> Option<&Record> {
         let after = self.signed.get_next(start);
         after
@@ -266,8 +284,8 @@ impl Catalog {
             .map(|(_, r)| r)
     }
 
-    /// Puts `entry` in the place of what is here of its peer. It takes precedence over that, by the
-    /// caller's word.
+    /// Stores `entry` and returns the record that it replaces. The caller must have checked that
+    /// `entry` has the higher precedence.
     pub(super) fn put(
         &mut self,
         entry: VerifiedEntry,
@@ -312,7 +330,7 @@ impl Catalog {
         Some(record)
     }
 
-    /// Notes when the record of `peer` is looked at next.
+    /// Sets the time of the next expiry check for the record of `peer`.
     pub(super) fn set_place(&mut self, peer: &PeerId, place: Instant) {
         if let Some(record) = self.signed.get_mut(peer) {
             record.place = place;
@@ -339,12 +357,12 @@ impl Catalog {
         self.rtts.insert(peer, rtt);
     }
 
-    /// The sum of all signed entries.
+    /// Returns the fingerprint of all signed entries.
     pub(super) fn summary(&self) -> Fingerprint {
         self.sums.total
     }
 
-    /// The sum of the signed entries in `range`.
+    /// Returns the fingerprint of the signed entries in `range`.
     pub(super) fn fingerprint(&self, range: &Range) -> Fingerprint {
         let mut fingerprint = Fingerprint::default();
         match range.nibbles() {
@@ -365,7 +383,7 @@ impl Catalog {
         fingerprint
     }
 
-    /// The sums of the sixteen parts of `range`, read in one go.
+    /// Returns the fingerprints of the 16 subranges of `range`, computed in one pass.
     pub(super) fn fingerprint_parts(&self, range: &Range) -> Vec<Fingerprint> {
         if range.nibbles() < 2 {
             let parts = (0..PARTS as u8).filter_map(|nibble| range.part(nibble));
@@ -378,28 +396,28 @@ impl Catalog {
         parts
     }
 
-    /// Panics where the sums and counts are not those of the entries. Takes time linear in their number.
+    /// Panics if the fingerprints or counts do not match the entries. Takes linear time.
     pub(super) fn check_invariants(&self) {
         let mut sums = Sums::default();
         let mut alive = 0;
         for (id, record) in &self.signed {
-            assert_eq!(*id, record.entry.id, "a record lies under another id");
+            assert_eq!(*id, record.entry.id, "a record is stored under the wrong id");
             assert_eq!(
                 record.version, record.entry.version,
-                "a record shows another version"
+                "a record's cached version does not match its entry"
             );
             sums.insert(&record.entry);
             alive += usize::from(record.entry.status == Status::Alive);
         }
         assert_eq!(
             sums, self.sums,
-            "the fingerprints are not those of the records"
+            "the fingerprints do not match the records"
         );
         assert_eq!(alive, self.alive, "the count of live peers is wrong");
     }
 }
 
-/// The peer that a difference is about.
+/// Returns the peer that a diff item refers to.
 const fn peer_of<V>(item: &DiffItem<'_, '_, PeerId, V>) -> PeerId {
     match item {
         DiffItem::Add(peer, _) | DiffItem::Remove(peer, _) => **peer,
@@ -407,11 +425,12 @@ const fn peer_of<V>(item: &DiffItem<'_, '_, PeerId, V>) -> PeerId {
     }
 }
 
-/// Sums kept up to date with every change, so that comparing catalogs reads only what differs.
+/// Incrementally maintained fingerprints, so that comparing catalogs reads only the ranges that
+/// differ.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Sums {
     total: Fingerprint,
-    /// By the first byte of the peer id.
+    /// The fingerprints indexed by the first byte of the peer id.
     by_byte: Arc<[Fingerprint; 256]>,
 }
 

@@ -1,6 +1,6 @@
-//! Notices that this node's clock is behind: by it, most others are from the future.
+//! Detects that this node's clock is behind, from the timestamps of its peers' entries.
 //!
-//! Dates decide nothing about entries. But people read them, in logs above all.
+//! Timestamps do not affect which entries are accepted, but people read them, especially in logs.
 
 use smalti_base::time::{Duration, Instant, WallTime};
 
@@ -9,25 +9,25 @@ use super::messages::Aged;
 use super::range::Range;
 use super::records::Records;
 
-/// How long after the first entry from the future all are looked at.
+/// The delay between the first future-dated entry and the scan of all entries.
 const GATHER: Duration = Duration::from_secs(5);
-/// Least time between two looks at all entries, and so between two reports.
+/// The minimum interval between two scans, and therefore between two reports.
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Looks for entries that are dated further in the future than clocks should differ.
+/// Detects entries whose timestamps are more than `max_time_drift` in the future.
 pub(super) struct ClockWatch {
     max_time_drift: Duration,
-    /// When the first one came, since the clock was set last.
+    /// The arrival time of the first future-dated entry since the clock was last set.
     since: Option<Instant>,
     look_at: Instant,
 }
 
-/// Most peers are ahead of this node's clock.
+/// A report that most peers' clocks are ahead of this node's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Behind {
-    /// How many are ahead.
+    /// The number of peers whose clocks are ahead.
     pub(super) peers: usize,
-    /// By how much the one is ahead that is so the least.
+    /// The smallest skew among these peers.
     pub(super) at_least: Duration,
 }
 
@@ -40,7 +40,7 @@ impl ClockWatch {
         }
     }
 
-    /// `heard` was taken in. Gives what is to be reported, where it is time to.
+    /// Records that the entry `heard` was accepted. Returns a report if one is due.
     pub(super) fn heard(
         &mut self,
         now: Instant,
@@ -64,17 +64,18 @@ impl ClockWatch {
         let (peers, at_least) = ahead.fold((0, Duration::MAX), |(peers, least), ahead| {
             (peers + 1, ahead.min(least))
         });
-        // Where most are not ahead, it is the others' clocks that are wrong.
+        // If only a minority is ahead, the minority's clocks are the wrong ones.
         (peers * 2 > catalog.peers_count()).then_some(Behind { peers, at_least })
     }
 
-    /// How far the clock of the peer that made `entry` is ahead of `wall`, if by more than it should be.
+    /// Returns how far the clock of the entry's author is ahead of `wall`, if that exceeds
+    /// `max_time_drift`.
     fn ahead(&self, wall: WallTime, entry: &VerifiedEntry, age: Duration) -> Option<Duration> {
         let ahead = (entry.updated_at() + age).since(wall);
         (ahead > self.max_time_drift).then_some(ahead)
     }
 
-    /// The clock was set.
+    /// Resets the detector after the wall clock was set.
     pub(super) const fn clear(&mut self) {
         self.since = None;
     }

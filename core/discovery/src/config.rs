@@ -9,62 +9,73 @@ use smalti_base::wire::PeerAddr;
 use super::bootstrap_peer::BootstrapPeer;
 use super::entry::TAGS_MAX;
 
-/// The most bootstrap peers that a configuration may name.
+/// The maximum number of bootstrap peers in a configuration.
 pub const BOOTSTRAP_MAX: usize = 64;
 
-/// How a node finds its peers and tells them of itself.
+/// The settings of gossip discovery.
 ///
+/// # Examples
 /// ```
-/// use smalti_discovery::Config;
-/// use smalti_base::time::Duration;
+/// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
+/// use std::time::Duration;
+///
+/// use smalti::discovery::Config;
 ///
 /// let config = Config::builder()
 ///     .with_tags(["matcher", "eu-west"])
 ///     .with_announce_interval(Duration::from_secs(5))
 ///     .build()?;
 /// assert_eq!(config.tags.len(), 2);
-/// # Ok::<(), smalti_discovery::ConfigError>(())
+/// # Ok::<(), smalti::discovery::ConfigError>(())
 /// ```
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct Config {
-    /// Peers to join the network through. Default: none, so others must dial this node.
+    /// The peers through which the node joins the network, at most 64. The default is none.
     pub bootstrap: Vec<BootstrapPeer>,
-    /// Peers that the node knew when it last ran: it looks for them too until it has heard of them.
-    /// They are not part of the bootstrap quorum.
+    /// The peers that the node knew in its previous run. The node dials each of them until it
+    /// receives the peer's entry. They are not part of the bootstrap quorum.
     #[doc(hidden)]
     #[serde(skip)]
     pub remembered: Vec<PeerAddr>,
-    /// Tags that the node starts with. Default: none.
+    /// The node's initial tags, at most 128. The default is none.
     #[serde(deserialize_with = "tags_by_name")]
     pub tags: Vec<Tag>,
-    /// Mean time between two announcements of an unchanged entry. Default: 15 s.
+    /// The mean interval between two announcements of an unchanged entry. The default is 15 s.
     #[serde(with = "humantime_serde")]
     pub announce_interval: Duration,
-    /// How far a single interval may lie from the mean, as a part of it: 0.5 draws from half to one and a
-    /// half of it, so that nodes started together do not stay in step. Default: 0.5.
+    /// The maximum random deviation from the announce interval, as a fraction of the interval.
+    ///
+    /// Jitter prevents nodes that start together from announcing in lockstep. The default is 0.5,
+    /// which selects intervals between 0.5 and 1.5 times the mean.
     pub announce_jitter: f64,
-    /// The age at which an entry that was not renewed is hidden and given up. Default: 300 s.
+    /// The time to live (TTL) of an entry that is not renewed. The default is 300 s.
     #[serde(with = "humantime_serde")]
     pub purge_after: Duration,
-    /// Where most peers date their entries further than this in the future, the node reports that its clock seems to be
-    /// behind. No entry is refused for its date. Default: 10 s.
+    /// The clock skew above which the node reports that its clock is behind those of most peers.
+    ///
+    /// No entry is rejected because of its timestamp. The default is 10 s.
     #[serde(with = "humantime_serde")]
     pub max_time_drift: Duration,
-    /// How many events a subscriber may lag behind before it loses some. Default: 100.
+    /// The number of events that a subscriber can lag behind before it loses events. The default is
+    /// 100.
     pub events_backlog: usize,
-    /// Time between two round-trip measurements of one peer. Default: 30 s.
+    /// The interval between two round-trip time (RTT) measurements of one peer. The default is 30
+    /// s.
     #[serde(with = "humantime_serde")]
     pub rtt_probe_interval: Duration,
-    /// Peers whose smoothed round-trip time exceeds this are hidden. Default: none are.
+    /// The smoothed RTT above which a peer is hidden from the catalog. The default is no limit.
     #[serde(with = "humantime_serde")]
     pub max_rtt: Option<Duration>,
-    /// The longest time in which a leaving node hands over what others need of it. It leaves as soon as nothing is left to hand
-    /// over. Default: 15 s.
+    /// The timeout for a graceful shutdown, in which the node drains its work and transfers
+    /// leadership.
+    ///
+    /// The node leaves as soon as it has finished. The default is 15 s.
     #[serde(with = "humantime_serde")]
     pub graceful_departure_window: Duration,
-    /// Whether peers are also looked for where the configuration names none. Default: yes.
+    /// Whether the node discovers peers using mDNS if it has no bootstrap peers, or one without an
+    /// address. The default is `true`.
     pub auto_bootstrap: bool,
 }
 
@@ -93,15 +104,22 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Starts from the defaults.
+    /// Returns a builder with the default settings.
     pub fn builder() -> ConfigBuilder {
         ConfigBuilder::default()
     }
 
-    /// Checks that the values make sense together.
+    /// Validates the settings.
     ///
     /// # Errors
-    /// The first rule that is broken.
+    /// Returns the first [`ConfigError`] that applies:
+    ///
+    /// - `announce_interval` or `rtt_probe_interval` is below 100 ms.
+    /// - `announce_jitter` is not in the range `0.0..1.0`.
+    /// - `purge_after` is below twice the longest announce interval including jitter, or above 24
+    ///   h.
+    /// - `events_backlog` is 0.
+    /// - There are more than 64 bootstrap peers or 128 tags.
     pub fn validate(&self) -> Result<(), ConfigError> {
         if self.announce_interval < MIN_INTERVAL {
             return Err(ConfigError::TooShort {
@@ -115,7 +133,7 @@ impl Config {
                 value: self.rtt_probe_interval,
             });
         }
-        // Not `contains`: a NaN must fail too, and it does.
+        // This also rejects NaN, which no range contains.
         if !(0.0..1.0).contains(&self.announce_jitter) {
             return Err(ConfigError::Jitter(self.announce_jitter));
         }
@@ -141,49 +159,50 @@ impl Config {
     }
 }
 
-/// Shorter intervals would make the network busy with itself.
+/// Shorter intervals would flood the network with discovery traffic.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Ages travel as 32-bit milliseconds.
+/// Ages are encoded as 32-bit milliseconds.
 const MAX_PURGE_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// A configuration value that makes no sense.
+/// An invalid discovery setting.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
-    /// An interval is so short that the network would be busy with itself.
+    /// An interval is below the minimum of 100 ms.
     #[error("discovery: {what} is {value:?}; it must be at least {MIN_INTERVAL:?}")]
     TooShort {
-        /// The field.
+        /// The name of the setting.
         what: &'static str,
-        /// Its value.
+        /// The configured value.
         value: Duration,
     },
-    /// The jitter is no part of the interval.
+    /// `announce_jitter` is not in the range `0.0..1.0`.
     #[error("discovery: announce_jitter is {0}; it must be at least 0 and below 1")]
     Jitter(f64),
-    /// Live peers would be purged between two announcements, or ages would not fit their encoding.
+    /// `purge_after` is so short that live peers would expire between two announcements, or exceeds
+    /// 24 h.
     #[error(
         "discovery: purge_after is {purge_after:?}; it must be at least {least:?} (twice the longest \
          time between two announcements) and at most {MAX_PURGE_AFTER:?}"
     )]
     PurgeAfter {
-        /// Its value.
+        /// The configured value.
         purge_after: Duration,
-        /// The least that the announcement settings allow.
+        /// The minimum for the configured announce interval and jitter.
         least: Duration,
     },
-    /// No event could ever be delivered.
+    /// `events_backlog` is 0, so no event could be delivered.
     #[error("discovery: events_backlog is 0; it must be at least 1")]
     NoBacklog,
-    /// A list is longer than an entry or a start-up can hold.
-    #[error("discovery: {count} {what} were given; {max} are the most")]
+    /// There are too many bootstrap peers or tags.
+    #[error("discovery: {count} {what} exceed the maximum of {max}")]
     TooMany {
-        /// What there are too many of.
+        /// The kind of item.
         what: &'static str,
-        /// How many there are.
+        /// The number of items.
         count: usize,
-        /// How many there may be.
+        /// The maximum number of items.
         max: usize,
     },
 }
@@ -193,6 +212,21 @@ macro_rules! builder {
     ($($field:ident: $type:ty,)*) => {
         /// A builder for the discovery [`Config`]. It changes only the settings whose setters were
         /// called.
+        ///
+        /// # Examples
+        /// ```
+        /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
+        /// use std::time::Duration;
+        ///
+        /// use smalti::discovery::Config;
+        ///
+        /// // Remove crashed peers from the catalog after 30 s instead of 300 s.
+        /// let config = Config::builder()
+        ///     .with_announce_interval(Duration::from_secs(5))
+        ///     .with_purge_after(Duration::from_secs(30))
+        ///     .build()?;
+        /// # Ok::<(), smalti::discovery::ConfigError>(())
+        /// ```
         #[derive(Clone, Debug, Default)]
         #[must_use]
         pub struct ConfigBuilder {
@@ -256,76 +290,113 @@ builder! {
 }
 
 impl ConfigBuilder {
-    /// Adds one or many peers to join through.
+    /// Adds one or more bootstrap peers, through which the node joins the network.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
+    /// use smalti::discovery::{BootstrapPeer, Config};
+    ///
+    /// let seed: BootstrapPeer = "seed.example.com:4433".parse()?;
+    /// let config = Config::builder().with_bootstrap(seed).build()?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn with_bootstrap<M>(mut self, peers: impl OneOrMany<BootstrapPeer, M>) -> Self {
         peers.append_to(&mut self.bootstrap);
         self
     }
 
-    /// Adds one or many tags that the node starts with.
+    /// Adds one or more initial tags to the node's entry.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
+    /// let builder = smalti::discovery::Config::builder()
+    ///     .with_tags("matcher")
+    ///     .with_tags(["eu-west", "canary"]);
+    /// ```
     pub fn with_tags<M>(mut self, tags: impl OneOrMany<Tag, M>) -> Self {
         tags.append_to(&mut self.tags);
         self
     }
 
-    /// Mean time between two announcements (default 15 s, at least 100 ms).
+    /// Sets the mean interval between two announcements of an unchanged entry.
+    ///
+    /// The default is 15 s, and the minimum is 100 ms.
     pub const fn with_announce_interval(mut self, interval: Duration) -> Self {
         self.announce_interval = Some(interval);
         self
     }
 
-    /// Part of the interval by which one announcement may move (default 0.5, at least 0 and below 1).
+    /// Sets the maximum random deviation from the announce interval, as a fraction of the interval.
+    ///
+    /// The default is 0.5. The value must be at least 0 and below 1.
     pub const fn with_announce_jitter(mut self, jitter: f64) -> Self {
         self.announce_jitter = Some(jitter);
         self
     }
 
-    /// Age at which an entry that was not renewed is given up (default 300 s).
+    /// Sets the time to live (TTL) of an entry that is not renewed.
+    ///
+    /// The default is 300 s. The value must be at least twice the longest announce interval
+    /// including jitter, and at most 24 h.
     pub const fn with_purge_after(mut self, age: Duration) -> Self {
         self.purge_after = Some(age);
         self
     }
 
-    /// How far the clocks of most peers may be ahead of this node's before it reports that (default 10 s).
+    /// Sets the clock skew above which the node reports that its clock is behind those of most
+    /// peers.
+    ///
+    /// The default is 10 s.
     pub const fn with_max_time_drift(mut self, drift: Duration) -> Self {
         self.max_time_drift = Some(drift);
         self
     }
 
-    /// How many events a subscriber may lag behind (default 100, at least 1).
+    /// Sets the number of events that a subscriber can lag behind before it loses events.
+    ///
+    /// The default is 100, and the minimum is 1.
     pub const fn with_events_backlog(mut self, events: usize) -> Self {
         self.events_backlog = Some(events);
         self
     }
 
-    /// Time between two round-trip measurements of one peer (default 30 s, at least 100 ms).
+    /// Sets the interval between two round-trip time measurements of one peer.
+    ///
+    /// The default is 30 s, and the minimum is 100 ms.
     pub const fn with_rtt_probe_interval(mut self, interval: Duration) -> Self {
         self.rtt_probe_interval = Some(interval);
         self
     }
 
-    /// Hides peers whose smoothed round-trip time exceeds `rtt` (default: none).
+    /// Hides peers whose smoothed round-trip time exceeds `rtt`. By default, there is no limit.
     pub const fn with_max_rtt(mut self, rtt: Duration) -> Self {
         self.max_rtt = Some(Some(rtt));
         self
     }
 
-    /// How long a leaving node may take to hand over what others need of it (default 15 s).
+    /// Sets the timeout for a graceful shutdown, in which the node drains its work and transfers
+    /// leadership.
+    ///
+    /// The default is 15 s.
     pub const fn with_graceful_departure_window(mut self, window: Duration) -> Self {
         self.graceful_departure_window = Some(window);
         self
     }
 
-    /// Looks for no peers besides those named by [`with_bootstrap`](Self::with_bootstrap).
+    /// Disables mDNS discovery. Peers added by [`with_bootstrap`](Self::with_bootstrap) are still
+    /// dialled.
     pub const fn no_auto_bootstrap(mut self) -> Self {
         self.auto_bootstrap = Some(false);
         self
     }
 }
 
-/// An argument that is one `T` or many. `M` tells the two apart and is always inferred.
+/// An argument that is either one `T` or a collection. The marker `M` distinguishes the two cases
+/// and is always inferred.
 pub trait OneOrMany<T, M> {
-    /// Appends all of them to `list`.
+    /// Appends the values to `list`.
     fn append_to(self, list: &mut Vec<T>);
 }
 

@@ -1,4 +1,4 @@
-//! What the parts of the machine share while one input is handled.
+//! The context that the components of the state machine share while it handles one input.
 
 use std::collections::VecDeque;
 
@@ -24,7 +24,7 @@ impl Context<'_> {
         self.outputs.push_back(Output::Send(peer, message));
     }
 
-    /// One of `list`, each as likely.
+    /// Returns a uniformly random element of `list`.
     pub(super) fn choose<T: Clone>(&mut self, list: &[T]) -> Option<T> {
         match list.len() {
             0 => None,
@@ -32,7 +32,7 @@ impl Context<'_> {
         }
     }
 
-    /// Up to `count` of `list`, which is left in another order.
+    /// Returns up to `count` random elements of `list`, and reorders `list`.
     pub(super) fn sample<T: Clone>(&mut self, list: &mut [T], count: usize) -> Vec<T> {
         let count = count.min(list.len());
         for i in 0..count {
@@ -42,9 +42,11 @@ impl Context<'_> {
         list[..count].to_vec()
     }
 
-    /// Some live peer out of the catalog that `accept` accepts, if a few tries find one. Takes no longer in
-    /// a large catalog: the peer after a random point of the id space is as good as any, since ids are
-    /// spread evenly.
+    /// Returns a random live peer that satisfies `accept`, or `None` if [`TRIES_MAX`] tries find
+    /// none.
+    ///
+    /// The search starts at a random point of the id space, so it does not scan the catalog. Ids
+    /// are uniformly distributed, which makes the result random enough.
     pub(super) fn random_peer(&mut self, accept: impl Fn(&PeerId) -> bool) -> Option<PeerAddr> {
         let mut start = [0; 32];
         self.rng.fill_bytes(&mut start);
@@ -61,7 +63,7 @@ impl Context<'_> {
         None
     }
 
-    /// A duration drawn evenly from `mean * (1 - part)` to `mean * (1 + part)`.
+    /// Returns a uniformly random duration between `mean * (1 - part)` and `mean * (1 + part)`.
     pub(super) fn jittered(&mut self, mean: Duration, part: f64) -> Duration {
         let low = mean.mul_f64(1.0 - part).as_nanos() as u64;
         let high = mean.mul_f64(1.0 + part).as_nanos() as u64;
@@ -69,10 +71,10 @@ impl Context<'_> {
     }
 }
 
-/// Peers looked at before a search for one is given up.
+/// The maximum number of peers that a search for a random peer examines.
 const TRIES_MAX: usize = 16;
 
-/// The id right after `id`, or the first after the last.
+/// Returns the successor of `id`, wrapping around at the end of the id space.
 fn after(id: &PeerId) -> PeerId {
     let mut bytes = *id.as_bytes();
     for byte in bytes.iter_mut().rev() {

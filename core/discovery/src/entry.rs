@@ -1,8 +1,9 @@
-//! What a node says of itself, signed by it.
+//! The signed entry in which a node describes itself.
 //!
-//! Three types for three degrees of trust: [`PeerEntry`] is the content, [`SignedPeerEntry`] is bytes that
-//! claim to come from a peer, and [`VerifiedEntry`] is a content whose signature was checked. Protocols
-//! take verified entries only, so that a check is made once, where bytes enter the node.
+//! Three types represent three levels of trust. [`PeerEntry`] is the content, [`SignedPeerEntry`]
+//! is an encoded entry with an unverified signature, and [`VerifiedEntry`] is an entry whose
+//! signature was verified. Protocols accept only verified entries, so each entry is verified once,
+//! when it enters the node.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,40 +25,43 @@ use smalti_base::wire::{ADDRESSES_MAX, PeerAddr, bounded_list};
 
 use crate::tickets::{Marks, TicketClass};
 
-/// Version of the entry's format.
+/// The version of the entry format.
 pub const PROTOCOL_VERSION: u16 = 1;
-/// The most bytes that an encoded entry may have.
+/// The maximum size of an encoded entry, in bytes.
 pub const ENTRY_BYTES_MAX: usize = 60 * 1024;
-/// The most tags that a node may have.
+/// The maximum number of tags per node.
 pub const TAGS_MAX: usize = 128;
-/// The most streams that a node may produce.
+/// The maximum number of streams that a node can produce.
 pub const STREAMS_MAX: usize = 192;
 /// The maximum number of functions that a node can announce in its entry.
 pub const FUNCTIONS_MAX: usize = 96;
 /// The number of the extension that maps a node's functions to the fingerprints of their types.
 pub const FUNCTIONS_EXTENSION: u16 = 4;
-/// The most groups that a node may be in.
+/// The maximum number of groups that a node can join.
 pub const GROUPS_MAX: usize = 512;
-/// The most extensions that an entry may carry.
+/// The maximum number of extensions in an entry.
 pub const EXTENSIONS_MAX: usize = 16;
 
-/// Orders the entries of one peer: the greater replaces the smaller.
+/// The version of a peer's entry. An entry replaces any entry of the peer with a lower version.
 ///
-/// Only the peer itself makes versions, and it moves above any that it hears of, so the order does not
-/// rest on clocks. A clock gives the first number of a run alone, because that is mostly above the run before.
+/// Only the peer assigns its versions, and it increases its version beyond any that it receives for
+/// its own key. The order therefore does not depend on clocks. The wall clock only provides the
+/// initial `run`, because that is usually higher than the previous run's.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct EntryVersion {
-    /// Names the run of the node, and is greater for a later one: the wall clock at its start in microseconds, or
-    /// one more than the run that it has moved above.
+    /// The number of the node's run, which is higher for later runs.
+    ///
+    /// This is the wall time at startup in microseconds, or one more than a higher run number that
+    /// the node has received for its own key.
     pub run: u64,
-    /// Counts the entries of the run.
+    /// The sequence number of the entry within the run.
     pub sequence: u64,
 }
 
 impl EntryVersion {
-    /// The version right above this one.
+    /// Returns the next higher version.
     #[must_use]
     pub const fn next(self) -> Self {
         match self.sequence.checked_add(1) {
@@ -69,7 +73,7 @@ impl EntryVersion {
         }
     }
 
-    /// The first version that is above all of this one's run.
+    /// Returns the first version of the next run.
     #[must_use]
     pub const fn next_run(self) -> Self {
         match self.run.checked_add(1) {
@@ -82,30 +86,43 @@ impl EntryVersion {
     }
 }
 
-/// Whether the peer takes part.
+/// The membership status of a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Status {
-    /// It does.
+    /// The peer has not announced its departure.
     Alive,
-    /// It has left, and said so: the entry is a tombstone.
+    /// The peer has announced its departure. The entry is a tombstone.
     Departed,
 }
 
-/// What is known of a stream that a peer produces.
+/// The description of a stream that a peer produces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StreamInfo {
-    /// Fingerprint of the message's shape: consumers of another shape do not connect.
+    /// The fingerprint of the message schema.
     pub schema: Digest,
 }
 
-/// What is known of a group that a peer is in.
+/// The description of a group that a peer has joined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupInfo {
-    /// The creation that the peer belongs to; `None` while it is a candidate.
+    /// The generation of the group that the peer belongs to, or `None` if it has not joined one
+    /// yet.
     pub generation: Option<Digest>,
 }
 
-/// What a node says of itself.
+/// A node's description of itself: its id, addresses, tags, streams, functions and groups.
+///
+/// Each node signs its own entry and distributes it by gossip.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
+/// use smalti::discovery::PeerEntry;
+///
+/// fn is_matcher(peer: &PeerEntry) -> bool {
+///     peer.has_tag(&"matcher".into())
+/// }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerEntry {
     pub(super) protocol: u16,
@@ -118,7 +135,7 @@ pub struct PeerEntry {
     pub(super) content: Content,
 }
 
-/// The part of an entry that changes only when the node does, not when it repeats itself.
+/// The part of an entry that a periodic renewal does not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Content {
     #[serde(deserialize_with = "bounded_list::vec::<_, _, ADDRESSES_MAX>")]
@@ -131,8 +148,9 @@ pub(super) struct Content {
 }
 
 impl PeerEntry {
-    /// An entry of `peer` that says nothing but where it is: for
-    /// [`Command::Insert`](super::Command::Insert).
+    /// Creates an unsigned entry that contains only the id and the IP addresses of `peer`.
+    ///
+    /// Use `Discovery::insert` to add the entry to the local catalog.
     #[must_use]
     pub fn new(network: NetworkId, peer: PeerAddr) -> Self {
         Self {
@@ -150,40 +168,40 @@ impl PeerEntry {
         }
     }
 
-    /// The same, with these tags besides its own.
+    /// Adds tags to the entry.
     #[must_use]
     pub fn with_tags(mut self, tags: impl IntoIterator<Item = Tag>) -> Self {
         self.content.tags.extend(tags);
         self
     }
 
-    /// The same, producing `stream` too.
+    /// Adds a produced stream to the entry.
     #[must_use]
     pub fn with_stream(mut self, stream: StreamId, info: StreamInfo) -> Self {
         self.content.streams.insert(stream, info);
         self
     }
 
-    /// The same, being in `group` too.
+    /// Adds a group membership to the entry.
     #[must_use]
     pub fn with_group(mut self, group: GroupId, info: GroupInfo) -> Self {
         self.content.groups.insert(group, info);
         self
     }
 
-    /// Version of the entry's format.
+    /// Returns the version of the entry format.
     #[must_use]
     pub const fn protocol_version(&self) -> u16 {
         self.protocol
     }
 
-    /// The network that the peer is in.
+    /// Returns the id of the peer's network.
     #[must_use]
     pub const fn network_id(&self) -> &NetworkId {
         &self.network
     }
 
-    /// The peer's id.
+    /// Returns the peer's id.
     #[must_use]
     pub const fn id(&self) -> &PeerId {
         &self.id
@@ -196,55 +214,55 @@ impl PeerEntry {
         self.content.name.as_deref()
     }
 
-    /// Which run of the peer speaks.
+    /// Returns the peer's incarnation, which changes each time the peer restarts.
     #[must_use]
     pub const fn incarnation(&self) -> &Incarnation {
         &self.incarnation
     }
 
-    /// Which of the peer's entries this is.
+    /// Returns the version of this entry.
     #[must_use]
     pub const fn version(&self) -> EntryVersion {
         self.version
     }
 
-    /// Whether the peer takes part.
+    /// Returns the peer's membership status.
     #[must_use]
     pub const fn status(&self) -> Status {
         self.status
     }
 
-    /// Whether the peer has left.
+    /// Returns `true` if the peer has announced its departure.
     #[must_use]
     pub const fn is_departed(&self) -> bool {
         matches!(self.status, Status::Departed)
     }
 
-    /// The peer's id and addresses.
+    /// Returns the peer's id and addresses.
     #[must_use]
     pub fn address(&self) -> PeerAddr {
         PeerAddr::new(self.id, self.content.addresses.iter().copied())
     }
 
-    /// Where the peer is.
+    /// Returns the addresses on which the peer listens.
     #[must_use]
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.content.addresses
     }
 
-    /// The peer's tags.
+    /// Returns the peer's tags.
     #[must_use]
     pub const fn tags(&self) -> &BTreeSet<Tag> {
         &self.content.tags
     }
 
-    /// Whether the peer has `tag`.
+    /// Returns `true` if the peer has `tag`.
     #[must_use]
     pub fn has_tag(&self, tag: &Tag) -> bool {
         self.content.tags.contains(tag)
     }
 
-    /// The streams that the peer produces.
+    /// Returns the streams that the peer produces.
     #[must_use]
     pub const fn streams(&self) -> &BTreeMap<StreamId, StreamInfo> {
         &self.content.streams
@@ -257,26 +275,28 @@ impl PeerEntry {
         functions.into_keys().collect()
     }
 
-    /// The groups that the peer is in.
+    /// Returns the groups that the peer has joined.
     #[must_use]
     pub const fn groups(&self) -> &BTreeMap<GroupId, GroupInfo> {
         &self.content.groups
     }
 
-    /// Whether the peer says that it has tickets of this class. The tickets themselves are not in the catalog:
-    /// `Discovery::tickets_of` asks the peer for them.
+    /// Returns `true` if the peer announces that it has tickets of `class`.
+    ///
+    /// The catalog does not contain the tickets themselves. Use `Discovery::tickets_of` to request
+    /// them from the peer.
     #[must_use]
     pub fn has_tickets_of(&self, class: TicketClass) -> bool {
         Marks::of(self).get(class).is_some()
     }
 
-    /// What later versions of the protocol say, by number.
+    /// Returns the entry's encoded protocol extensions, by extension number.
     #[must_use]
     pub const fn extensions(&self) -> &BTreeMap<u16, Bytes> {
         &self.content.extensions
     }
 
-    /// What the node says under this number. What is not there or cannot be read is the default.
+    /// Decodes the extension `number`. Returns the default if it is missing or cannot be decoded.
     #[doc(hidden)]
     pub fn extension<T: DeserializeOwned + Default>(&self, number: u16) -> T {
         let said = self.extensions().get(&number);
@@ -284,26 +304,31 @@ impl PeerEntry {
         said.unwrap_or_default()
     }
 
-    /// When the peer started, by its own clock. Where that was ahead then or under an earlier run, and has been set right, the
-    /// peer does not say: this is when it made the entry.
+    /// Returns the time at which the peer started, according to the peer's clock.
+    ///
+    /// The result is never later than [`updated_at`](Self::updated_at). If the peer's clock was
+    /// ahead in this or an earlier run and has been corrected, the start time is unknown and the
+    /// method returns `updated_at`.
     #[must_use]
     pub fn started_at(&self) -> WallTime {
         WallTime::from_micros(self.version.run).min(self.updated_at)
     }
 
-    /// When the peer made this entry, by its own clock.
+    /// Returns the time at which the peer created this entry, according to the peer's clock.
     #[must_use]
     pub const fn updated_at(&self) -> WallTime {
         self.updated_at
     }
 
-    /// How long the peer has been running, as far as clocks agree.
+    /// Returns the peer's uptime at `now`. The result includes any clock skew between the two
+    /// nodes.
     #[must_use]
     pub fn uptime(&self, now: WallTime) -> Duration {
         now.since(self.started_at())
     }
 
-    /// Whether `self` says of the peer what `other` says, at whatever time.
+    /// Returns `true` if both entries have the same incarnation, status and content, regardless of
+    /// their versions and timestamps.
     #[must_use]
     pub fn has_same_content(&self, other: &Self) -> bool {
         self.incarnation == other.incarnation
@@ -334,9 +359,10 @@ impl PeerEntry {
     }
 }
 
-/// Bytes of an entry and a signature, not yet checked.
+/// An encoded entry and its unverified signature.
 ///
-/// The form in which entries travel. [`verify`](Self::verify) makes a [`VerifiedEntry`] of it.
+/// Entries are transmitted in this form. [`verify`](Self::verify) converts it to a
+/// [`VerifiedEntry`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignedPeerEntry {
     bytes: Bytes,
@@ -344,19 +370,21 @@ pub struct SignedPeerEntry {
 }
 
 impl SignedPeerEntry {
-    /// Decodes the entry and checks its bounds and its signature.
+    /// Decodes the entry, and checks its limits and its signature.
     ///
     /// # Errors
-    /// What is wrong with it. Nothing of a wrong entry may be used.
+    /// Returns an [`EntryError`] if the entry cannot be decoded, has an unsupported format version
+    /// or an invalid name, exceeds a limit, or has an invalid signature.
     pub fn verify(&self) -> Result<VerifiedEntry, EntryError> {
         let digest = self.digest();
         self.verify_unless(|_| None, digest)
     }
 
-    /// Like [`verify`](Self::verify), but without the cost where `catalog` holds this very entry.
+    /// Verifies the entry like [`verify`](Self::verify), but skips the signature check if `catalog`
+    /// already contains an identical entry.
     ///
     /// # Errors
-    /// As [`verify`](Self::verify).
+    /// Fails under the same conditions as [`verify`](Self::verify).
     pub fn verify_with(&self, catalog: &super::Catalog) -> Result<VerifiedEntry, EntryError> {
         let digest = self.digest();
         self.verify_unless(|id| catalog.holding(id, &digest).cloned(), digest)
@@ -397,7 +425,7 @@ impl SignedPeerEntry {
     }
 }
 
-/// An entry that was signed by its peer. Cloning it is cheap.
+/// An entry whose signature has been verified. Cloning is cheap.
 #[derive(Clone)]
 pub struct VerifiedEntry(Arc<Verified>);
 
@@ -408,10 +436,11 @@ struct Verified {
 }
 
 impl VerifiedEntry {
-    /// Signs `entry`.
+    /// Signs `entry` with `key`.
     ///
     /// # Errors
-    /// Where the entry is out of bounds, and [`EntryError::Signature`] where `key` is not its peer's.
+    /// Returns [`EntryError::Signature`] if `key` does not belong to the entry's peer, and another
+    /// [`EntryError`] if the entry is invalid or exceeds a limit.
     pub fn sign(entry: PeerEntry, key: &SecretKey) -> Result<Self, EntryError> {
         if key.peer_id() != entry.id {
             return Err(EntryError::Signature(entry.id));
@@ -419,7 +448,7 @@ impl VerifiedEntry {
         Self::sign_own(entry, key)
     }
 
-    /// Like [`sign`](Self::sign), for a key that is known to be the entry's peer's.
+    /// Signs `entry` without checking that `key` belongs to the entry's peer.
     pub(super) fn sign_own(entry: PeerEntry, key: &SecretKey) -> Result<Self, EntryError> {
         entry.check()?;
         let bytes = Bytes::from(postcard::to_stdvec(&entry)?);
@@ -436,32 +465,35 @@ impl VerifiedEntry {
         })))
     }
 
-    /// The content.
+    /// Returns the decoded entry.
     #[must_use]
     pub fn entry(&self) -> &Arc<PeerEntry> {
         &self.0.entry
     }
 
-    /// The entry as it travels.
+    /// Returns the entry in the form in which it is transmitted.
     #[must_use]
     pub fn signed(&self) -> &SignedPeerEntry {
         &self.0.signed
     }
 
-    /// Digest of the signed bytes.
+    /// Returns the digest of the signed bytes.
     #[must_use]
     pub fn digest(&self) -> &Digest {
         &self.0.digest
     }
 
-    /// Bytes that the entry takes up in a message, signature and length included.
+    /// Returns the size of the entry in a message in bytes, including the signature and length
+    /// prefix.
     #[must_use]
     pub fn wire_len(&self) -> usize {
         self.0.signed.bytes.len() + SIGNATURE_AND_LENGTH
     }
 
-    /// Which of two entries of one peer replaces the other: the greater version, and of equal versions
-    /// (a peer whose key runs twice) the greater digest.
+    /// Compares two entries of the same peer. The greater entry replaces the other.
+    ///
+    /// Entries are ordered by version and then by digest. Different entries have equal versions
+    /// only if two nodes use the same key.
     #[must_use]
     pub fn precedence(&self, other: &Self) -> Ordering {
         self.rank().cmp(&other.rank())
@@ -507,33 +539,33 @@ impl Serialize for VerifiedEntry {
     }
 }
 
-/// An entry that cannot be accepted.
+/// An invalid peer entry.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum EntryError {
-    /// The bytes are no entry.
-    #[error("the bytes are not a peer entry: {0}")]
+    /// The entry cannot be decoded.
+    #[error("failed to decode the peer entry: {0}")]
     Malformed(#[from] postcard::Error),
-    /// The entry is written in another version of the format.
+    /// The entry has an unsupported format version.
     #[error("the peer entry has format {0}; this node reads format {PROTOCOL_VERSION}")]
     Protocol(u16),
-    /// The entry is too long.
-    #[error("the peer entry has {0} bytes; {ENTRY_BYTES_MAX} are the most")]
+    /// The encoded entry exceeds 60 KiB.
+    #[error("the peer entry has {0} bytes, which exceeds the maximum of {ENTRY_BYTES_MAX}")]
     TooLarge(usize),
-    /// The entry lists too much of something.
-    #[error("the peer entry has {count} {what}; {max} are the most")]
+    /// The entry has too many addresses, tags, streams, groups or extensions.
+    #[error("the peer entry has {count} {what}, which exceeds the maximum of {max}")]
     TooMany {
-        /// What there is too much of.
+        /// The kind of item.
         what: &'static str,
-        /// How many there are.
+        /// The number of items.
         count: usize,
-        /// How many there may be.
+        /// The maximum number of items.
         max: usize,
     },
     /// The node name is empty or too long, or contains a character that is not allowed.
     #[error("the peer entry has an invalid node name")]
     InvalidName,
-    /// The entry is not signed by the peer that it speaks of.
+    /// The entry is not signed by the peer that it describes.
     #[error("the peer entry is not signed by its peer {0}")]
     Signature(PeerId),
 }
@@ -609,7 +641,7 @@ mod tests {
                 |e| {
                     e.content.extensions.insert(9, vec![0; 62_000].into());
                 },
-                "bytes; 61440 are the most",
+                "bytes, which exceeds the maximum of 61440",
             ),
             (
                 |e| {

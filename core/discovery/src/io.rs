@@ -1,4 +1,4 @@
-//! What happens to the discovery machine, and what it wants done.
+//! The inputs and outputs of the discovery state machine.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,146 +11,151 @@ use smalti_base::wire::PeerAddr;
 use super::entry::{EntryError, GroupInfo, PeerEntry, StreamInfo, VerifiedEntry};
 use super::messages::{Message, SyncMessage};
 
-/// The node's own identity, given to the machine at its start.
+/// The identity of the local node, which the state machine receives at startup.
 #[derive(Clone, Debug)]
 pub struct Identity {
-    /// The network it is in.
+    /// The node's network.
     pub network: NetworkId,
-    /// The key that it signs with.
+    /// The key with which the node signs its entry.
     pub secret_key: SecretKey,
-    /// Its name, if it has one. An invalid name is omitted.
+    /// The node's name, if it has one. An invalid name is omitted.
     pub name: Option<Arc<str>>,
-    /// This run of it.
+    /// The node's current incarnation.
     pub incarnation: Incarnation,
-    /// Where it may be reached; what exceeds [`ADDRESSES_MAX`](smalti_base::wire::ADDRESSES_MAX) is left out.
+    /// The node's addresses. The list is truncated to
+    /// [`ADDRESSES_MAX`](smalti_base::wire::ADDRESSES_MAX).
     pub addresses: Vec<SocketAddr>,
-    /// What the wall clock reads at the start.
+    /// The wall time at startup.
     pub wall: WallTime,
 }
 
-/// Names a request, so that its [`Output::Done`] can be told from others. Chosen by who asks.
+/// An id that the caller chooses to match a request with its [`Output::Done`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// Names a synchronisation session: one bidirectional stream to one peer.
+/// The id of a sync session, which uses one bidirectional stream to one peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum SessionId {
-    /// Opened by this node; the machine numbers it in [`Output::SyncOpen`].
+    /// A session opened by this node. The state machine assigns the number in [`Output::SyncOpen`].
     Outgoing(u64),
-    /// Opened by the peer; the driver numbers it in [`Input::SyncOpened`], never twice the same.
+    /// A session opened by the peer. The driver assigns a unique number in [`Input::SyncOpened`].
     Incoming(u64),
 }
 
-/// All that can happen to discovery.
+/// An input of the discovery state machine.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// A link with this peer is up, whoever dialled. Where one was up already, it has taken its place.
+    /// A link to the peer is up, regardless of which side dialled. It replaces any previous link.
     Connected(PeerId),
-    /// The dial of a [`BootstrapPeer`](super::BootstrapPeer) without an id is answered by `peer`. The link follows.
+    /// A node has responded to the dial of a [`BootstrapPeer`](super::BootstrapPeer) without an id.
+    /// [`Input::Connected`] follows.
     Answered {
-        /// The id that stood for whoever answers.
+        /// The placeholder id that was dialled.
         stand_in: PeerId,
-        /// The peer that has answered.
+        /// The peer that has responded.
         peer: PeerId,
     },
-    /// The dial that [`Output::Connect`] asked for has failed.
+    /// The dial requested by [`Output::Connect`] has failed.
     ConnectFailed(PeerId),
-    /// The link went down, other than by [`Output::Disconnect`], after which nothing more is reported of
-    /// that link.
+    /// The link was lost. A link closed by [`Output::Disconnect`] produces no further inputs.
     Disconnected(PeerId),
-    /// A message came over the link with `from`. Links are reliable and ordered while they are up.
+    /// A message has arrived on a link. Links are reliable and ordered while they are up.
     Message {
-        /// The peer that sent it.
+        /// The sender.
         from: PeerId,
-        /// What it says; its entries are verified.
+        /// The message, whose entries have been verified.
         message: Message,
     },
-    /// A peer has opened a session; it speaks first.
+    /// A peer has opened a session, and will send the first message.
     SyncOpened {
-        /// A number that no session had before.
+        /// The id of the session, which has not been used before.
         session: SessionId,
-        /// The peer that opened it.
+        /// The peer that opened the session.
         peer: PeerId,
     },
-    /// A message came in a session.
+    /// A message has arrived in a session.
     SyncMessage {
-        /// Which one.
+        /// The session.
         session: SessionId,
-        /// What it says; its entries are verified.
+        /// The message, whose entries have been verified.
         message: SyncMessage,
     },
-    /// A session has ended, or could not be opened, other than by [`Output::SyncClose`].
+    /// A session has ended or could not be opened, for a reason other than [`Output::SyncClose`].
     SyncClosed {
-        /// Which one.
+        /// The session.
         session: SessionId,
-        /// What went wrong with its link, in words; `None` where the peer has ended it in good order.
+        /// The link error, or `None` if the peer closed the session gracefully.
         cause: Option<Arc<str>>,
     },
-    /// The wall clock reads this. Given now and then, so that a clock that was set is noticed.
+    /// The current wall time. The driver provides it so that the state machine notices clock
+    /// changes.
     Wall(WallTime),
-    /// A probe has come back with a sample, or has failed.
+    /// A probe has completed or failed.
     Rtt {
         /// The peer that was probed.
         peer: PeerId,
-        /// The round-trip time; `None` where the probe failed.
+        /// The round-trip time, or `None` if the probe failed.
         sample: Option<Duration>,
     },
-    /// Somebody on this node wants something; answered by one [`Output::Done`].
+    /// A local request, which is completed by exactly one [`Output::Done`].
     Request {
-        /// Names the request in the answer.
+        /// The id that identifies the request in the response.
         request: RequestId,
-        /// What is wanted.
+        /// The requested operation.
         command: Command,
     },
 }
 
-/// What can be asked of discovery.
+/// An operation that can be requested from the discovery state machine.
 #[derive(Clone, Debug)]
 pub enum Command {
-    /// Changes what this node says of itself, and announces it. Refused where the entry would exceed its
-    /// bounds; nothing has changed then.
+    /// Changes and announces this node's entry. Fails without effect if the entry would exceed a
+    /// limit.
     Local(LocalChange),
-    /// Joins the network through these peers too. Done at once; the dialling goes on.
+    /// Joins the network through additional peers. Completes immediately, while dialling continues.
     Dial(Vec<PeerAddr>),
-    /// Exchanges catalogs with a peer. Done when both have what the other had.
+    /// Exchanges catalogs with a peer. Completes when both nodes have each other's entries.
     SyncWith(PeerAddr),
-    /// Takes in an entry that came another way, and passes it on. Refused like one that came by gossip.
+    /// Adds and gossips an entry that was obtained out of band. It is validated like a gossiped
+    /// entry.
     Feed(VerifiedEntry),
-    /// Puts in an entry that nobody signed. It stays on this node, and yields to what the peer says itself.
+    /// Inserts an unsigned entry. It is not gossiped, and a signed entry of the peer takes
+    /// precedence.
     Insert(PeerEntry),
-    /// Forgets a peer, until it announces itself again.
+    /// Removes a peer until it announces itself again.
     Remove(PeerId),
-    /// Forgets all entries that nobody signed.
+    /// Removes all unsigned entries.
     ClearUnsigned,
-    /// Leaves the network: tells it so, and ends with [`Output::Left`].
+    /// Announces this node's departure. The last output is [`Output::Left`].
     Leave,
 }
 
-/// A change of what this node says of itself.
+/// A change to this node's entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LocalChange {
-    /// The node can be reached here, and nowhere else.
+    /// Replaces the node's addresses.
     SetAddresses(Vec<SocketAddr>),
-    /// It has these tags besides others.
+    /// Adds tags.
     AddTags(Vec<Tag>),
-    /// It has these tags no longer.
+    /// Removes tags.
     RemoveTags(Vec<Tag>),
-    /// It produces this stream.
+    /// Adds or updates a produced stream.
     SetStream(StreamId, StreamInfo),
-    /// It produces this stream no longer.
+    /// Removes a produced stream.
     RemoveStream(StreamId),
-    /// It is in this group.
+    /// Adds or updates a group membership.
     SetGroup(GroupId, GroupInfo),
-    /// It is in this group no longer.
+    /// Removes a group membership.
     RemoveGroup(GroupId),
-    /// It says this under this number.
+    /// Sets the extension with the given number.
     SetExtension(u16, Bytes),
-    /// It says nothing under this number.
+    /// Removes the extension with the given number.
     RemoveExtension(u16),
 }
 
 impl LocalChange {
-    /// The node says this under this number, or nothing.
+    /// Returns a change that sets the extension `number` to `data`, or removes it if `data` is
+    /// `None`.
     #[must_use]
     pub fn extension(number: u16, data: Option<Bytes>) -> Self {
         match data {
@@ -160,31 +165,32 @@ impl LocalChange {
     }
 }
 
-/// Why a request was not granted.
+/// The reason why a discovery request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RequestError {
-    /// What this node would say of itself, or was to take in, is out of bounds.
+    /// The changed or inserted entry is invalid or exceeds a limit.
     #[error(transparent)]
     Entry(#[from] EntryError),
-    /// The entry that was fed is refused.
-    #[error("the entry is refused: {0}")]
+    /// The catalog rejected the entry that was fed to it.
+    #[error("the entry was rejected: {0}")]
     Refused(#[from] EntryRefusal),
-    /// The peer could not be reached, or left off. What had come by then is kept.
-    #[error("synchronisation with {peer} ended before it was complete: {failure}")]
+    /// The peer was unreachable or the sync was interrupted. Entries received until then are
+    /// retained.
+    #[error("catalog sync with {peer} failed: {failure}")]
     SyncFailed {
-        /// With whom.
+        /// The peer.
         peer: PeerId,
-        /// Why.
+        /// The cause of the failure.
         failure: SyncFailure,
     },
-    /// Too many synchronisations are under way.
-    #[error("{0} synchronisations are under way; wait for one to end")]
+    /// Too many catalog syncs are in progress. The limit is 16.
+    #[error("{0} catalog syncs are in progress; wait for one to complete")]
     SyncBusy(usize),
     /// The peer is this node.
     #[error("the peer is this node itself")]
     LocalPeer,
-    /// So many entries were inserted that no more fit.
+    /// The catalog already contains the maximum of 1,024 unsigned entries.
     #[error("{0} unsigned entries are in the catalog; remove some")]
     UnsignedFull(usize),
     /// The node has left the network.
@@ -192,38 +198,38 @@ pub enum RequestError {
     Left,
 }
 
-/// Why a synchronisation ended before it was complete.
+/// The reason why a catalog sync did not complete.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SyncFailure {
-    /// Its link could not be opened, or was lost; this is what the link said.
+    /// The link could not be opened or was lost. Contains the link's error message.
     #[error("{0}")]
     Link(Arc<str>),
-    /// The peer ended it early.
-    #[error("the peer ended it early")]
+    /// The peer closed the session prematurely.
+    #[error("the peer closed the session prematurely")]
     Ended,
-    /// The peer said nothing for too long.
-    #[error("the peer said nothing for {0:?}")]
+    /// The peer sent no message within the timeout.
+    #[error("the peer did not respond within {0:?}")]
     TimedOut(Duration),
-    /// The peer said what the protocol does not allow.
-    #[error("the peer breaks the protocol")]
+    /// The peer violated the protocol.
+    #[error("protocol violation by the peer")]
     Violation,
     /// This node has left the network.
     #[error("this node has left the network")]
     Left,
 }
 
-/// Why an entry is not taken into the catalog.
+/// The reason why the catalog rejected an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum EntryRefusal {
-    /// It belongs to another network.
+    /// The entry belongs to another network.
     #[error("it belongs to another network")]
     OtherNetwork,
-    /// It is older than `purge_after`, or was purged or removed before.
+    /// The entry is older than `purge_after`, or was previously purged or removed.
     #[error("it is too old, or was removed")]
     Stale,
-    /// The catalog has an entry of greater precedence.
+    /// The catalog has an entry of the same peer with a higher precedence.
     #[error("a newer entry of the peer is known")]
     Outranked,
     /// The catalog is full.
@@ -231,88 +237,89 @@ pub enum EntryRefusal {
     Full,
 }
 
-/// All that discovery wants done.
+/// An output of the discovery state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Open a link with this peer. Answered by [`Input::Connected`] or [`Input::ConnectFailed`].
+    /// Open a link to the peer, and report [`Input::Connected`] or [`Input::ConnectFailed`].
     Connect(PeerAddr),
-    /// Close the link with this peer, or stop dialling it, once what was sent before is on its way.
+    /// Flush and close the link to the peer, or stop dialling the peer.
     Disconnect(PeerId),
-    /// Send this over the link.
+    /// Send a message on the link to the peer.
     Send(PeerId, Message),
-    /// Open a session with this peer.
+    /// Open a sync session.
     SyncOpen {
-        /// How it is called from now on.
+        /// The id of the new session.
         session: SessionId,
-        /// With whom.
+        /// The peer to connect to.
         peer: PeerAddr,
     },
-    /// Send this in the session.
+    /// Send a message in a session.
     SyncSend {
-        /// Which one.
+        /// The session.
         session: SessionId,
-        /// What.
+        /// The message.
         message: SyncMessage,
     },
-    /// End the session, once what was sent before is on its way.
+    /// Flush and close a session.
     SyncClose {
-        /// Which one.
+        /// The session.
         session: SessionId,
     },
-    /// Measure the round-trip time to this peer. Answered by [`Input::Rtt`].
+    /// Measure the round-trip time to the peer, and report it with [`Input::Rtt`].
     Probe(PeerAddr),
-    /// Tell whoever wants to know.
+    /// Deliver an event to subscribers.
     Event(Event),
-    /// The catalog is another one: take [`Discovery::catalog`](super::Discovery::catalog). Given once in a
-    /// drain.
+    /// Read the changed catalog from [`Discovery::catalog`](super::Discovery::catalog). Emitted at
+    /// most once per input or timeout.
     CatalogChanged {
-        /// Whether anything but the dates of entries is different.
+        /// Whether more than the versions and timestamps of entries has changed.
         content: bool,
     },
-    /// A request has been carried out, or not.
+    /// A request has completed.
     Done {
-        /// Which one.
+        /// The request.
         request: RequestId,
-        /// Whether it was.
+        /// The result of the request.
         result: Result<(), RequestError>,
     },
-    /// The node has left; this is the last output.
+    /// The node has left the network. This is the last output.
     Left,
 }
 
-/// What becomes known of peers.
+/// A membership change or a warning from discovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Event {
-    /// A peer is there that was not.
+    /// A peer has been added to the catalog.
     PeerDiscovered(Arc<PeerEntry>),
-    /// A peer says something else of itself.
+    /// The content of a peer's entry has changed.
     PeerUpdated(Arc<PeerEntry>),
-    /// A peer has left, or has not been heard of for `purge_after`.
+    /// A peer has left or was removed, or its entry was not renewed within `purge_after`.
     PeerDeparted(PeerId),
-    /// Most peers date their entries further in the future than `max_time_drift`: probably this node's clock is behind.
-    /// Given at most once a minute.
+    /// This node's clock is probably behind, because the timestamps of most peers are more than
+    /// `max_time_drift` in the future. Emitted at most once a minute.
     ClockBehind {
-        /// How many peers do.
+        /// The number of peers whose clocks are ahead.
         peers: usize,
-        /// By how much this node's clock is behind theirs; the least of them.
+        /// The smallest skew among these peers.
         at_least: Duration,
     },
-    /// Another node, which is running, has this node's key. Stop one of the two. Given at most once a
+    /// Another running node uses this node's key. Stop one of the two nodes. Emitted at most once a
     /// minute.
     DuplicateIdentity {
-        /// The other's incarnation.
+        /// The other node's incarnation.
         incarnation: Incarnation,
-        /// Where the other is.
+        /// The other node's addresses.
         addresses: Vec<SocketAddr>,
     },
-    /// A producer, a consumer or a group of this node does not let a peer in that has no ticket which it takes, or no longer. The peer is not told why.
+    /// A stream, function or group of this node has rejected a peer that has no valid ticket. The
+    /// reason is not sent to the peer.
     TicketRejected {
-        /// Who.
+        /// The rejected peer.
         peer: PeerId,
-        /// The stream or the group, by its name.
+        /// The name of the stream, function or group.
         to: Arc<str>,
-        /// What is wrong with its tickets.
+        /// The reason for the rejection.
         why: Arc<str>,
     },
 }

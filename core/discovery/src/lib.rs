@@ -1,9 +1,9 @@
 //! Sans-IO state machines for gossip discovery, tickets and path selection.
 //!
-//! Each node signs an entry with its addresses and the services that it offers. [`Discovery`] gossips
-//! the entry over a self-repairing overlay and stores the entries of other nodes in a [`Catalog`].
-//! [`tickets`] decides which peers are admitted, [`relays`] selects the node's relays, and
-//! [`paths`] selects direct or relayed paths.
+//! Each node signs an entry with its addresses and the services that it offers. [`Discovery`]
+//! gossips the entry over a self-repairing overlay and stores the entries of other nodes in a
+//! [`Catalog`]. [`tickets`] decides which peers are admitted, [`relays`] selects the node's relays,
+//! and [`paths`] selects direct or relayed paths.
 //!
 //! This is an internal crate. Applications depend on `smalti`.
 

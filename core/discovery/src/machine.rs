@@ -1,4 +1,4 @@
-//! The discovery machine: it owns the parts, and carries to each what concerns it.
+//! The discovery state machine, which owns the components and routes inputs to them.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -26,23 +26,24 @@ use super::records::{Merged, Records, UNSIGNED_MAX};
 use super::rtt::Prober;
 use super::sync::{Ended, OUTGOING_MAX, Sessions, is_missed};
 
-/// Changes of this node's entry that come faster than this are announced together.
+/// Changes to this node's entry within this interval are coalesced into one announcement.
 const ANNOUNCE_GAP: Duration = Duration::from_millis(50);
-/// So much news in one session is left to the neighbours' own synchronisation instead of being announced
-/// to them entry by entry: they probably have it.
+/// The maximum number of new entries from one session that are announced to neighbours
+/// individually. Neighbours probably have the rest, and otherwise receive them by a catalog sync.
 const NEWS_MAX: u32 = 128;
-/// So many entries that one of two nodes had missed show that no broadcast goes between them.
+/// The number of missed entries that indicates that broadcasts do not flow between two nodes.
 const MISSED_MIN: u32 = 3;
-/// How long a broadcast may take to reach everyone, repairs of the tree included.
+/// The time within which a broadcast is expected to reach all nodes, including tree repairs.
 const BROADCAST_MAX: Duration = Duration::from_secs(3);
-/// The most peers that catalogs are to be compared with as soon as a session is free.
+/// The maximum number of peers that wait for a free sync session.
 const OWED_MAX: usize = 16;
-/// Time after which a comparison that failed is tried again.
+/// The delay before a failed sync is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Full scans of the invariants run once in so many calls.
+/// The number of invariant checks per full scan of the catalog.
 const FULL_CHECK_EVERY: u32 = 1_024;
 
-/// What the parts need besides themselves, borrowed from fields of the machine other than theirs.
+/// Builds a `Context` from individual fields, so that a component can be borrowed mutably alongside
+/// it.
 macro_rules! context {
     ($machine:ident, $now:expr) => {
         Context {
@@ -54,13 +55,14 @@ macro_rules! context {
     };
 }
 
-// Below the macro, which it uses.
+// This module must be declared after the macro that it uses.
 mod leaving;
 
-/// Finds the peers of a node and tells them of it.
+/// The state machine that discovers a node's peers and gossips the node's entry to them.
 ///
-/// Driven like every [`Machine`]; see [`Input`] and [`Output`]. Its state is bounded by the number of peers
-/// in the network, and the work for one input by what the input touches.
+/// See [`Machine`], [`Input`] and [`Output`] for how to drive it. Its state is bounded by the
+/// number of peers in the network, and the work per input is proportional to the entries that the
+/// input affects.
 pub struct Discovery {
     config: Config,
     rng: ChaCha8Rng,
@@ -71,19 +73,19 @@ pub struct Discovery {
     sessions: Sessions,
     prober: Prober,
     clock: ClockWatch,
-    /// When this node's entry is renewed, whether it has changed or not.
+    /// The time of the next periodic renewal of this node's entry.
     announce_at: Instant,
-    /// When a change of it is broadcast.
+    /// The time at which a pending change to this node's entry is broadcast.
     publish_at: Instant,
     publish_allowed_at: Instant,
     publish_urgently: bool,
-    /// When catalogs are compared with somebody chosen at random.
+    /// The time of the next anti-entropy sync with a random peer.
     compare_at: Instant,
-    /// Peers that catalogs are to be compared with as soon as a session is free.
+    /// The peers to sync with as soon as a session is free.
     owed: VecDeque<PeerId>,
     outputs: VecDeque<Output>,
     changed: Changed,
-    /// Whether others have heard of this node.
+    /// Whether other nodes have received this node's entry.
     is_known: bool,
     first_contacts: FirstContacts,
     leaving: Option<Leaving>,
@@ -98,7 +100,7 @@ enum Changed {
     Content,
 }
 
-/// The way by which an entry came.
+/// The source of a received entry.
 #[derive(Clone, Copy)]
 enum Via<'a> {
     Neighbour(&'a PeerId),
@@ -107,10 +109,10 @@ enum Via<'a> {
 }
 
 impl Discovery {
-    /// A node that starts at `now`. It joins through its bootstrap peers at once.
+    /// Creates a node that starts at `now` and immediately dials its bootstrap peers.
     ///
-    /// `config` is expected to be [valid](Config::validate); with one that is not, the node may be
-    /// useless to itself, but no other is harmed.
+    /// `config` should be [valid](Config::validate). With an invalid configuration this node may
+    /// not work, but other nodes are not harmed.
     #[must_use]
     pub fn new(now: Instant, identity: Identity, mut config: Config, rng: ChaCha8Rng) -> Self {
         config.tags.truncate(super::TAGS_MAX);
@@ -147,25 +149,25 @@ impl Discovery {
         machine
     }
 
-    /// What is known now. Cloning it takes constant time.
+    /// Returns the current catalog. Cloning it takes constant time.
     #[must_use]
     pub const fn catalog(&self) -> &Catalog {
         self.records.catalog()
     }
 
-    /// What this node says of itself now.
+    /// Returns this node's current entry.
     #[must_use]
     pub const fn local(&self) -> &VerifiedEntry {
         self.own.entry()
     }
 
-    /// The wall clock at `now`, as far as the machine has been told.
+    /// Returns the wall time at `now`, extrapolated from the last reported wall time.
     #[must_use]
     pub fn wall(&self, now: Instant) -> WallTime {
         self.records.wall(now)
     }
 
-    /// The neighbours in the overlay, at most five.
+    /// Returns the node's neighbours in the overlay, of which there are at most five.
     #[must_use]
     pub fn neighbours(&self) -> &[PeerId] {
         self.views.active()
@@ -184,8 +186,7 @@ impl Discovery {
         self.compare_at = now + context!(self, now).jittered(mean, 0.5);
     }
 
-    /// Puts this node's entry, which has just been made anew, into the catalog, and sees to it that it is
-    /// broadcast.
+    /// Stores this node's new entry in the catalog and schedules its broadcast.
     fn own_renewed(&mut self, now: Instant, urgent: bool) {
         self.records.put_own(now, self.own.entry().clone());
         self.views.set_local(self.own.address());
@@ -217,7 +218,7 @@ impl Discovery {
         self.changed = self.changed.max(changed);
     }
 
-    /// Takes in an entry that came `via`, and does all that follows from it.
+    /// Merges a received entry, and emits the resulting events and gossip.
     fn receive(
         &mut self,
         now: Instant,
@@ -271,7 +272,7 @@ impl Discovery {
         Ok(())
     }
 
-    /// A peer is known that was not; its first word may be its last.
+    /// Handles the entry of a previously unknown peer. The entry may already be a tombstone.
     fn discovered(&mut self, now: Instant, entry: &VerifiedEntry) {
         if entry.is_departed() {
             self.change(Changed::Dates);
@@ -285,7 +286,7 @@ impl Discovery {
         self.views.discovered(now);
     }
 
-    /// A peer's entry has taken the place of an earlier one; whether it says anything else.
+    /// Handles an entry that has replaced `before`. Returns `false` if it is only a renewal.
     fn replaced(&mut self, now: Instant, before: &VerifiedEntry, entry: &VerifiedEntry) -> bool {
         match (before.is_departed(), entry.is_departed()) {
             (false, false) if entry.has_same_content(before) => {
@@ -315,7 +316,7 @@ impl Discovery {
     }
 
     fn receive_own(&mut self, now: Instant, heard: &VerifiedEntry, via: Via<'_>) {
-        // Its farewell is the last thing that it says.
+        // The leave message must remain this node's last entry.
         if self.leaving.is_some() {
             return;
         }
@@ -342,7 +343,7 @@ impl Discovery {
         }
     }
 
-    /// The age from which on an entry must have been broadcast to everyone.
+    /// Returns the age at which the broadcast of an entry should have reached all nodes.
     fn missed_age(&self) -> Duration {
         (self.config.announce_interval / 3).max(BROADCAST_MAX)
     }
@@ -351,7 +352,7 @@ impl Discovery {
         match message {
             Message::Gossip { records } => {
                 for record in &records {
-                    // What is refused is not passed on; nothing else is to be done about it.
+                    // A rejected entry is not forwarded, and requires no other handling.
                     let _refused = self.receive(now, record, Via::Neighbour(&from));
                 }
             }
@@ -396,7 +397,7 @@ impl Discovery {
         }
     }
 
-    /// Compares catalogs with a peer that is linked or in the catalog, now or as soon as may be.
+    /// Syncs catalogs with a linked or known peer as soon as a session is free.
     fn compare_with(&mut self, now: Instant, peer: PeerId) {
         if !self.owed.contains(&peer) && self.owed.len() < OWED_MAX {
             self.owed.push_back(peer);
@@ -419,8 +420,8 @@ impl Discovery {
         }
     }
 
-    /// Opens a session with anyone: broadcasts that were lost on a whole part of the network are noticed
-    /// by it.
+    /// Syncs with a random peer (anti-entropy). This detects broadcasts that an entire part of the
+    /// network has missed.
     fn compare_at_random(&mut self, now: Instant) {
         self.schedule_comparison(now);
         if !self.owed.is_empty() {
@@ -478,7 +479,7 @@ impl Discovery {
             self.views.bridge(&mut context!(self, now), ended.peer);
         }
         if ended.failure.is_some() && ended.is_outgoing && self.views.is_active(&peer) {
-            // A neighbour that had no time yet: again in a while, and before anybody else.
+            // The neighbour may have been busy. Retry soon, before any sync with a random peer.
             self.owed.push_back(peer);
             self.owed.truncate(OWED_MAX);
             let soon = now + context!(self, now).jittered(RETRY_INTERVAL, 0.5);
@@ -565,7 +566,8 @@ impl Discovery {
         }
         let is_signed = self.catalog().get_signed(&peer).is_some();
         if !is_signed {
-            // Nothing was heard of it: it may be in a part of the network that nobody here knows.
+            // The peer has no signed entry, so it may be in a part of the network that is
+            // disconnected from this one.
             self.views.dial(now, entry.address());
         }
         let entry = std::sync::Arc::new(entry);
@@ -605,7 +607,7 @@ impl Discovery {
         }
     }
 
-    /// Carries out what the parts have prepared while one input was handled.
+    /// Flushes the work that the components have queued while handling one input.
     fn settle(&mut self, now: Instant) {
         while let Some(change) = self.views.poll_change() {
             match change {
@@ -613,7 +615,9 @@ impl Discovery {
                     self.broadcast.neighbour_up(peer);
                     self.is_known = true;
                     self.first_contacts.remove(&peer);
-                    // The first neighbour is most likely the first to hear of this node, and any may be the last.
+                    // The first neighbour is probably the first node to learn of this node. During
+                    // a departure, any neighbour may be the last chance to deliver the leave
+                    // message.
                     if (self.views.active().len() == 1 || self.leaving.is_some())
                         && let Some(own) = self.records.aged_of(now, &self.own.id())
                     {
@@ -715,7 +719,8 @@ impl Machine for Discovery {
         if self.has_left {
             return;
         }
-        // Before the purge: after a long sleep of the machine this node itself is not stale.
+        // Renew before purging, so that this node's own entry is not stale after the host was
+        // suspended.
         if self.announce_at <= now || self.own.raise_at() <= now {
             self.announce(now);
         }
@@ -768,7 +773,7 @@ impl Machine for Discovery {
                 .neighbours()
                 .all(|(peer, _)| self.views.is_active(peer))
                 && self.broadcast.neighbours().count() == self.views.active().len(),
-            "broadcasts go to others than the neighbours"
+            "the broadcast peers differ from the active view"
         );
         let local = self
             .catalog()

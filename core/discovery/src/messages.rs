@@ -1,8 +1,8 @@
-//! What nodes say to each other.
+//! The wire messages of gossip and catalog sync.
 //!
-//! Inside the node entries are [`VerifiedEntry`], on the wire they are [`SignedPeerEntry`]: a message is
-//! generic over the two. Encoding needs no conversion, since a verified entry encodes as the bytes that were
-//! signed; decoding verifies, except what the catalog has already.
+//! Messages are generic over the entry type, which is [`VerifiedEntry`] inside the node and
+//! [`SignedPeerEntry`] on the wire. Encoding needs no conversion, because a verified entry encodes
+//! as its signed bytes. Decoding verifies every entry that is not already in the catalog.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -13,161 +13,159 @@ use super::catalog::Catalog;
 use super::entry::{ENTRY_BYTES_MAX, EntryError, EntryVersion, SignedPeerEntry, VerifiedEntry};
 use super::range::{Fingerprint, PARTS, Range};
 
-/// The most bytes that an encoded message may have. Senders aim at [`MESSAGE_BYTES_AIM`].
+/// The maximum size of an encoded message, in bytes. Senders target [`MESSAGE_BYTES_AIM`].
 pub const MESSAGE_BYTES_MAX: usize = 128 * 1024;
-/// Where a sender begins another message.
+/// The size in bytes at which a sender starts a new message.
 pub const MESSAGE_BYTES_AIM: usize = 64 * 1024;
-// One that has not quite come to the aim takes another entry, of whatever length.
+// A message just below the target size must have room for one more entry of the maximum size.
 const _: () = assert!(MESSAGE_BYTES_AIM + ENTRY_BYTES_MAX + 1_024 <= MESSAGE_BYTES_MAX);
-/// The most records, ids or ranges in one message.
+/// The maximum number of records, ids or ranges in one message.
 pub const LIST_MAX: usize = 2048;
-/// The most peers in one shuffle.
+/// The maximum number of peers in one shuffle.
 pub const SHUFFLE_MAX: usize = 16;
-/// The most nodes that a random walk visits.
+/// The maximum number of nodes that a random walk visits.
 pub const WALK_MAX: usize = 8;
 
-/// An entry and how long ago its peer made it.
+/// An entry and the time since its peer created it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Aged<E> {
     /// The entry.
     pub entry: E,
-    /// Its age in milliseconds, added up from node to node without the help of a wall clock.
+    /// The age in milliseconds. Each hop adds to it, so it does not depend on wall clocks.
     pub age_ms: u32,
 }
 
-/// Names one entry of one peer.
+/// The id of one version of a peer's entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct EntryId {
-    /// Whose it is.
+    /// The peer.
     pub peer: PeerId,
-    /// Which one it is.
+    /// The version of the entry.
     pub version: EntryVersion,
 }
 
-/// How much a node wants a neighbour.
+/// The priority of a neighbour request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Priority {
-    /// It is new in the network: never refused, and made known to others.
+    /// The sender is joining the network. The request is always accepted and is forwarded to other
+    /// nodes.
     Join,
-    /// It must have one: never refused.
+    /// The sender needs a neighbour. The request is always accepted.
     High,
-    /// It has room for one.
+    /// The sender has a free slot. The request is rejected if the receiver's active view is full.
     Low,
 }
 
 /// A message between neighbours of the overlay.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message<E = VerifiedEntry> {
-    /// Asks to become neighbours. The first message on a link, by who opened it.
+    /// A request to become neighbours. The node that opens a link sends it first.
     Neighbor {
-        /// How much the sender wants it.
+        /// The priority of the request.
         priority: Priority,
         /// The sender's id and addresses.
         sender: PeerAddr,
     },
-    /// Answers [`Message::Neighbor`].
+    /// The response to [`Message::Neighbor`].
     NeighborReply {
-        /// Whether the two are neighbours now.
+        /// Whether the two nodes are now neighbours.
         accepted: bool,
-        /// What the sender has: where the asker has the same, nothing needs to be synchronised.
+        /// The fingerprint of the sender's catalog. If it matches the receiver's, no sync is
+        /// needed.
         summary: Fingerprint,
     },
-    /// Ends being neighbours, because another took the place.
+    /// A notice that the sender has evicted the receiver from its active view.
     Disconnect,
-    /// Makes a joining peer known, on a random walk.
+    /// The announcement of a joining peer, forwarded along a random walk.
     ForwardJoin {
         /// The peer that joined.
         peer: PeerAddr,
-        /// Steps left.
+        /// The number of remaining hops.
         ttl: u8,
     },
-    /// Offers peers, on a random walk.
+    /// An offer of peers for the passive view, forwarded along a random walk.
     Shuffle {
-        /// The nodes behind it, its origin first.
+        /// The nodes visited so far, starting with the origin.
         #[serde(deserialize_with = "bounded_list::vec::<_, _, WALK_MAX>")]
         path: Vec<PeerId>,
-        /// Steps left.
+        /// The number of remaining hops.
         ttl: u8,
         /// The peers offered.
         #[serde(deserialize_with = "bounded_list::vec::<_, _, SHUFFLE_MAX>")]
         peers: Vec<PeerAddr>,
     },
-    /// Answers [`Message::Shuffle`], back along its path.
+    /// The response to [`Message::Shuffle`], forwarded along the reverse path.
     ShuffleReply {
-        /// The nodes still ahead, the last one first to be visited.
+        /// The nodes that remain to be visited. The last element is the next hop.
         #[serde(deserialize_with = "bounded_list::vec::<_, _, WALK_MAX>")]
         path: Vec<PeerId>,
         /// The peers offered in return.
         #[serde(deserialize_with = "bounded_list::vec::<_, _, SHUFFLE_MAX>")]
         peers: Vec<PeerAddr>,
     },
-    /// Entries, pushed along the tree.
+    /// Entries that are pushed eagerly along the broadcast tree.
     Gossip {
         /// The entries.
         #[serde(deserialize_with = "bounded_list::vec::<_, _, LIST_MAX>")]
         #[serde(bound(deserialize = "E: Deserialize<'de>"))]
         records: Vec<Aged<E>>,
     },
-    /// Says what the sender has, beside the tree.
+    /// A lazy announcement of entries, sent on links outside the tree.
     IHave {
-        /// The entries it has.
+        /// The ids of the entries that the sender has.
         #[serde(deserialize_with = "bounded_list::vec::<_, _, LIST_MAX>")]
         entries: Vec<EntryId>,
     },
-    /// Asks for entries that were announced and did not come, and takes the link into the tree.
+    /// A request for announced entries that have not arrived. It also adds the link to the tree.
     Graft {
-        /// Whose entries.
+        /// The peers whose entries are requested.
         #[serde(deserialize_with = "bounded_list::vec::<_, _, LIST_MAX>")]
         peers: Vec<PeerId>,
     },
-    /// Takes the link out of the tree: what came over it had come already.
+    /// A request to remove the link from the tree, because it delivered a duplicate.
     Prune,
 }
 
-/// A message of a synchronisation session: one part of a turn.
+/// A message of a sync session. One turn consists of one or more messages.
 ///
-/// The two sides take turns. A turn answers every question of the turn before, and the session ends with
-/// a turn that asks nothing.
+/// The two sides take turns. Each turn responds to all queries of the previous turn, and the
+/// session ends with a turn that contains no queries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncMessage<E = VerifiedEntry> {
-    /// What the sender has; the receiver answers where it has something else. Ranges ascend and do not
-    /// overlap within a turn, so that answering costs the receiver no more than its catalog is long.
+    /// The sender's summaries of ranges. The receiver responds for each range that differs. Within
+    /// a turn, ranges ascend and do not overlap, which bounds the receiver's work by the size of
+    /// its catalog.
     #[serde(deserialize_with = "bounded_list::vec::<_, _, LIST_MAX>")]
     pub(super) questions: Vec<Question>,
-    /// Entries that the sender asks for.
+    /// The peers whose entries the sender requests.
     #[serde(deserialize_with = "bounded_list::vec::<_, _, LIST_MAX>")]
     pub(super) wants: Vec<PeerId>,
     /// Entries that the receiver lacks.
     #[serde(deserialize_with = "bounded_list::vec::<_, _, LIST_MAX>")]
     #[serde(bound(deserialize = "E: Deserialize<'de>"))]
     pub(super) records: Vec<Aged<E>>,
-    /// Whether the turn goes on in another message.
+    /// Whether the turn continues in another message.
     pub(super) more: bool,
 }
 
-/// What the sender of a [`SyncMessage`] has in a range of peer ids.
+/// A summary of the sender's entries in a range of peer ids.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Question {
-    /// Its sum.
+    /// The fingerprint of the whole range.
     Whole {
-        /// Where.
         range: Range,
-        /// The sum.
         fingerprint: Fingerprint,
     },
-    /// The sums of its sixteen parts.
+    /// The fingerprints of the 16 subranges.
     Split {
-        /// Where.
         range: Range,
-        /// The sums, by the next half byte of the ids.
+        /// The fingerprints, indexed by the next nibble of the ids.
         #[serde(deserialize_with = "bounded_list::vec::<_, _, PARTS>")]
         parts: Vec<Fingerprint>,
     },
-    /// All of it, in the order of ids.
+    /// All entries in the range, ordered by id.
     List {
-        /// Where.
         range: Range,
-        /// What is there.
         #[serde(deserialize_with = "bounded_list::vec::<_, _, LIST_MAX>")]
         items: Vec<ListItem>,
     },
@@ -182,7 +180,7 @@ impl Question {
         }
     }
 
-    /// The most bytes that it may take up in a message.
+    /// Returns an upper bound of the encoded size, in bytes.
     pub(super) const fn len_max(&self) -> usize {
         let len = match self {
             Self::Whole { .. } => 1,
@@ -193,17 +191,17 @@ impl Question {
     }
 }
 
-/// Bytes of a range and of what tells the kinds of question apart.
+/// The maximum encoded size of a range and the variant tag, in bytes.
 const RANGE_LEN_MAX: usize = 40;
-/// Bytes of a fingerprint; an item of a list has no more than three times as many.
+/// The maximum encoded size of a fingerprint, in bytes. A list item is at most three times as
+/// large.
 const FINGERPRINT_LEN_MAX: usize = 24;
 
 /// One entry in a [`Question::List`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ListItem {
-    /// Which entry.
     pub(super) id: EntryId,
-    /// The first bytes of its digest, which tell two entries of one version apart.
+    /// A prefix of the entry's digest, which distinguishes two entries with the same version.
     pub(super) digest: [u8; 8],
 }
 
@@ -226,26 +224,27 @@ impl<E> Default for SyncMessage<E> {
 }
 
 impl Message {
-    /// Its bytes on the wire.
+    /// Encodes the message.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         encode(self)
     }
 
-    /// Decodes a message and verifies the entries in it that `catalog` does not hold already.
+    /// Decodes a message and verifies the entries that are not already in `catalog`.
     ///
     /// # Errors
-    /// What is wrong with it: the sender breaks the protocol.
+    /// Fails if the message is too large, is malformed or contains an invalid entry. Each of these
+    /// is a protocol violation by the sender.
     pub fn decode(bytes: &[u8], catalog: &Catalog) -> Result<Self, MessageError> {
         decode::<Message<SignedPeerEntry>>(bytes)?.verify(catalog)
     }
 }
 
 impl Message<SignedPeerEntry> {
-    /// Verifies the entries in it that `catalog` does not hold already.
+    /// Verifies the entries that are not already in `catalog`.
     ///
     /// # Errors
-    /// The first entry that is wrong.
+    /// Returns the error of the first invalid entry.
     pub fn verify(self, catalog: &Catalog) -> Result<Message, MessageError> {
         Ok(match self {
             Self::Gossip { records } => Message::Gossip {
@@ -267,26 +266,27 @@ impl Message<SignedPeerEntry> {
 }
 
 impl SyncMessage {
-    /// Its bytes on the wire.
+    /// Encodes the message.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         encode(self)
     }
 
-    /// Decodes a message and verifies the entries in it that `catalog` does not hold already.
+    /// Decodes a message and verifies the entries that are not already in `catalog`.
     ///
     /// # Errors
-    /// What is wrong with it: the sender breaks the protocol.
+    /// Fails if the message is too large, is malformed or contains an invalid entry. Each of these
+    /// is a protocol violation by the sender.
     pub fn decode(bytes: &[u8], catalog: &Catalog) -> Result<Self, MessageError> {
         decode::<SyncMessage<SignedPeerEntry>>(bytes)?.verify(catalog)
     }
 }
 
 impl SyncMessage<SignedPeerEntry> {
-    /// Verifies the entries in it that `catalog` does not hold already.
+    /// Verifies the entries that are not already in `catalog`.
     ///
     /// # Errors
-    /// The first entry that is wrong.
+    /// Returns the error of the first invalid entry.
     pub fn verify(self, catalog: &Catalog) -> Result<SyncMessage, MessageError> {
         Ok(SyncMessage {
             questions: self.questions,
@@ -298,9 +298,9 @@ impl SyncMessage<SignedPeerEntry> {
 }
 
 fn encode(message: &impl Serialize) -> Bytes {
-    // Nothing in a message refuses to be serialized, and memory is the only sink.
+    // All message fields are serializable, and writing to memory cannot fail.
     postcard::to_stdvec(message)
-        .expect("messages have no unserializable part")
+        .expect("messages are always serializable")
         .into()
 }
 
@@ -330,20 +330,20 @@ fn verify(
         .collect()
 }
 
-/// A message that breaks the protocol.
+/// A message that violates the protocol.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MessageError {
-    /// The message is too long.
-    #[error("the message has {0} bytes; {MESSAGE_BYTES_MAX} are the most")]
+    /// The message exceeds [`MESSAGE_BYTES_MAX`].
+    #[error("the message has {0} bytes, which exceeds the maximum of {MESSAGE_BYTES_MAX}")]
     TooLarge(usize),
-    /// The bytes are no message.
-    #[error("the bytes are not a discovery message: {0}")]
+    /// The message cannot be decoded.
+    #[error("failed to decode a discovery message: {0}")]
     Malformed(#[from] postcard::Error),
-    /// Something follows the message.
-    #[error("{0} bytes follow the message")]
+    /// The message is followed by trailing bytes.
+    #[error("the message has {0} trailing bytes")]
     Trailing(usize),
-    /// An entry in it is wrong.
-    #[error("the message carries a wrong entry: {0}")]
+    /// The message contains an invalid entry.
+    #[error("the message contains an invalid entry: {0}")]
     Entry(#[from] EntryError),
 }

@@ -1,4 +1,4 @@
-//! What this node says of itself.
+//! This node's own entry, and the resolution of conflicts with other entries signed by its key.
 
 use std::net::SocketAddr;
 
@@ -13,13 +13,14 @@ use super::entry::{
 };
 use super::io::{Identity, LocalChange};
 
-/// How long after moving above a foreign entry of its own key a node may do so again, at first.
+/// The initial backoff between two version bumps caused by conflicting entries.
 const RAISE_BACKOFF_MIN: Duration = Duration::from_secs(1);
-/// The same at most: two live nodes with one key make no more than two entries in this time.
+/// The maximum backoff. Two live nodes with the same key create at most two entries in this time.
 const RAISE_BACKOFF_MAX: Duration = Duration::from_secs(60);
-/// After so many ever newer entries of one other incarnation, that incarnation is taken to be running.
+/// The number of successively newer entries after which another incarnation is considered to be
+/// running.
 const DUPLICATE_AFTER: u32 = 3;
-/// Least time between two reports of a duplicate.
+/// The minimum interval between two reports of a duplicate identity.
 const DUPLICATE_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(super) struct Own {
@@ -29,24 +30,25 @@ pub(super) struct Own {
     incarnation: Incarnation,
     content: Content,
     entry: VerifiedEntry,
-    /// The greatest foreign version heard under this key.
+    /// The highest conflicting version received for this node's key.
     floor: EntryVersion,
     raise_at: Instant,
     raise_allowed_at: Instant,
     raise_backoff: Duration,
-    /// The other incarnation heard of last, its version, and how often that went up.
+    /// The most recently seen other incarnation, its version, and how often that version has
+    /// increased.
     other: Option<(Incarnation, EntryVersion, u32)>,
     report_allowed_at: Instant,
 }
 
-/// What follows from hearing an entry under this node's own key.
+/// The order of a received entry with this node's key, relative to the node's current entry.
 pub(super) enum Heard {
-    /// It is this node's present entry.
+    /// The entry is the current one.
     Present,
-    /// It is an earlier one: the peer that sent it should learn of the present one.
+    /// The entry is older, so its sender should receive the current one.
     Earlier,
-    /// It outranks this node's. The node will move above it; `duplicate` tells that its author is
-    /// running.
+    /// The entry is newer, so this node will bump its version. `duplicate` is set if the entry's
+    /// author is still running.
     Above { duplicate: bool },
 }
 
@@ -84,7 +86,7 @@ impl Own {
             content: content.clone(),
         };
         let entry = VerifiedEntry::sign_own(entry, &key)
-            .expect("a validated configuration has few enough tags for an entry");
+            .expect("a validated configuration respects the tag limit");
         Self {
             key,
             network,
@@ -113,12 +115,12 @@ impl Own {
         PeerAddr::new(self.id, self.content.addresses.iter().copied())
     }
 
-    /// When the node is to move above what it has heard.
+    /// Returns the time of the next version bump.
     pub(super) const fn raise_at(&self) -> Instant {
         self.raise_at
     }
 
-    /// Says the same again, under a version above all that was heard.
+    /// Renews the entry with unchanged content and a version above all received versions.
     pub(super) fn renew(&mut self, wall: WallTime) -> &VerifiedEntry {
         let renewed = self.make(wall, Status::Alive, self.content.clone());
         self.entry = renewed.expect("the content was within bounds before");
@@ -126,7 +128,7 @@ impl Own {
         &self.entry
     }
 
-    /// Says that the node has left.
+    /// Replaces the entry with a tombstone.
     pub(super) fn depart(&mut self, wall: WallTime) -> &VerifiedEntry {
         let departed = self.make(wall, Status::Departed, Content::default());
         self.entry = departed.expect("an empty content is within bounds");
@@ -134,7 +136,7 @@ impl Own {
         &self.entry
     }
 
-    /// Applies `change`; whether there was anything to change.
+    /// Applies `change`, and returns whether the entry has changed.
     pub(super) fn change(
         &mut self,
         wall: WallTime,
@@ -158,7 +160,8 @@ impl Own {
         content: Content,
     ) -> Result<VerifiedEntry, EntryError> {
         let version = if self.floor >= self.entry.version {
-            // A run of its own, so that who was let down by the run before sees that this is another.
+            // Start a new run, so that peers that saw the previous run fail can distinguish this
+            // one.
             self.floor.next_run()
         } else {
             self.entry.version.next()
@@ -176,7 +179,7 @@ impl Own {
         VerifiedEntry::sign_own(entry, &self.key)
     }
 
-    /// Takes note of an entry under this node's key that came from elsewhere.
+    /// Handles an entry with this node's key that was received from another node.
     pub(super) fn hear(&mut self, now: Instant, heard: &VerifiedEntry) -> Heard {
         match heard.precedence(&self.entry) {
             std::cmp::Ordering::Equal => return Heard::Present,
@@ -243,7 +246,7 @@ fn apply(content: &mut Content, change: LocalChange) {
     }
 }
 
-/// The addresses without repetitions, in their order, which is that of preference.
+/// Removes duplicate addresses while preserving their order of preference.
 fn distinct(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let mut kept = Vec::with_capacity(addresses.len());
     for address in addresses {

@@ -1,4 +1,4 @@
-//! Ranges of peer ids, and sums of what lies in them.
+//! Ranges of peer ids, and fingerprints of the entries in a range.
 
 use std::fmt;
 
@@ -6,15 +6,15 @@ use serde::de::{Deserialize, Deserializer, Error, Visitor};
 use serde::{Deserialize as DeriveDeserialize, Serialize, Serializer};
 use smalti_base::id::{Digest, PeerId};
 
-/// How many parts a range is split into: one for each value of the next half byte.
+/// The number of subranges of a range, one for each value of the next nibble.
 pub(super) const PARTS: usize = 16;
-/// Half bytes of a peer id.
+/// The number of nibbles in a peer id.
 pub(super) const NIBBLES: u8 = 64;
 
-/// All peer ids that begin with the same half bytes.
+/// The range of all peer ids with a common prefix of nibbles.
 ///
-/// Peer ids are public keys, so they are spread evenly, and sixteenths of the id space hold about as many
-/// ids each.
+/// Peer ids are public keys and therefore uniformly distributed, so all subranges contain about the
+/// same number of ids.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Range {
     nibbles: u8,
@@ -22,28 +22,28 @@ pub struct Range {
 }
 
 impl Range {
-    /// Every peer id.
+    /// The range of all peer ids.
     pub(super) const ALL: Self = Self {
         nibbles: 0,
         prefix: [0; 32],
     };
 
-    /// How many half bytes its ids share.
+    /// Returns the length of the prefix, in nibbles.
     pub(super) const fn nibbles(&self) -> u8 {
         self.nibbles
     }
 
-    /// The first byte of its ids, zero where they do not share it.
+    /// Returns the first byte of the prefix, padded with zeros.
     pub(super) const fn first_byte(&self) -> u8 {
         self.prefix[0]
     }
 
-    /// Its smallest id.
+    /// Returns the smallest id in the range.
     pub(super) const fn first(&self) -> PeerId {
         PeerId::from_bytes(self.prefix)
     }
 
-    /// Its greatest id.
+    /// Returns the largest id in the range.
     pub(super) fn last(&self) -> PeerId {
         let mut bytes = self.prefix;
         let shared = usize::from(self.nibbles / 2);
@@ -56,7 +56,8 @@ impl Range {
         PeerId::from_bytes(bytes)
     }
 
-    /// The part whose ids go on with `nibble`; `None` where the range is a single id.
+    /// Returns the subrange whose prefix continues with `nibble`, or `None` if the range is a
+    /// single id.
     pub(super) fn part(&self, nibble: u8) -> Option<Self> {
         if self.nibbles == NIBBLES {
             return None;
@@ -70,7 +71,7 @@ impl Range {
         })
     }
 
-    /// Which part `id`, an id in the range, belongs to.
+    /// Returns the index of the subrange that contains `id`, which must be in the range.
     pub(super) fn part_of(&self, id: &PeerId) -> usize {
         let byte = id.as_bytes()[usize::from(self.nibbles / 2).min(31)];
         usize::from(if self.nibbles.is_multiple_of(2) {
@@ -100,7 +101,7 @@ impl fmt::Debug for Range {
     }
 }
 
-/// As a byte string: the number of half bytes, then the bytes that hold them.
+/// Serializes a byte string that contains the number of nibbles followed by the prefix.
 impl Serialize for Range {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut bytes = [0; 33];
@@ -133,16 +134,18 @@ impl<'de> Deserialize<'de> for Range {
     }
 }
 
-/// The sum of a set of entries: equal sets have equal sums, and different sets almost never do.
+/// The fingerprint of a set of entries. Equal sets have equal fingerprints, and different sets
+/// almost never do.
 ///
-/// Adding digests modulo 2^128 lets an entry be put in and taken out without regard to the others. It does
-/// not withstand somebody who chooses entries so that sums collide; peers that are let in are trusted not
-/// to, and what they would win is that two nodes believe to be in step until the next change.
+/// The fingerprint is the sum of the digests modulo 2^128, so entries can be added and removed
+/// independently. It does not resist deliberately constructed collisions. Admitted peers are
+/// trusted not to construct them, and a collision would only make two nodes appear to be in sync
+/// until the next change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, DeriveDeserialize)]
 pub struct Fingerprint {
-    /// How many entries.
+    /// The number of entries.
     pub(super) count: u32,
-    /// Their digests' first halves, added up.
+    /// The sum of the first 128 bits of each digest.
     sum: u128,
 }
 

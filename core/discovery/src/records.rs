@@ -1,11 +1,12 @@
-//! The catalog and the rules by which entries come into it and leave it.
+//! The rules by which entries are added to the catalog and expire from it.
 //!
-//! Ages, not dates, decide what is stale: an entry's age travels with it and grows on every node that keeps
-//! it, by that node's monotonic clock. So the entry of a dead peer reaches `purge_after` everywhere at
-//! about the same time, however clocks are set and however often it is passed on.
+//! Expiry depends on ages, not on timestamps. An entry is transmitted with its age, which each node
+//! advances using its monotonic clock. The entry of a dead peer therefore reaches `purge_after` at
+//! about the same time on all nodes, regardless of wall clocks and of the number of hops.
 //!
-//! Nothing is refused for its date. What a node refuses it does not pass on, and a node that has restarted moves above its
-//! earlier run only when it hears of it: under a clock that was set back, it could not as long as others kept that from it.
+//! No entry is rejected because of its timestamp. A node does not forward rejected entries, and a
+//! restarted node exceeds the version of its previous run only after it has received that version.
+//! If its clock was set back and other nodes withheld the old entry, it could never do so.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -21,7 +22,7 @@ use super::entry::{EntryVersion, PeerEntry, VerifiedEntry};
 use super::io::EntryRefusal;
 use super::messages::{Aged, EntryId};
 
-/// The most peers in a catalog, tombstones included.
+/// The maximum number of peers in a catalog, including tombstones.
 pub(super) const PEERS_MAX: usize = 65_536;
 /// The maximum encoded size of all entries, in bytes. Any member can generate keys, and the count
 /// alone would let it store 4 GB on every node.
@@ -29,23 +30,24 @@ const BYTES_MAX: usize = 64 << 20;
 /// The size by which a known entry may grow in a full catalog, up to twice the limit. A renewal can
 /// be a few bytes longer, and rejecting it would let the entry of a live peer expire.
 const RENEWAL_GROWTH_MAX: usize = 32;
-/// The most entries that were inserted by hand.
+/// The maximum number of unsigned entries.
 pub(super) const UNSIGNED_MAX: usize = 1_024;
-/// The most purged entries that are remembered, the oldest forgotten first.
+/// The maximum number of purged entries that are remembered. The oldest is evicted first.
 const GRAVES_MAX: usize = 8_192;
-/// How much younger an entry may seem than it is, since ages leave out the time under way: links give up after this.
+/// The maximum by which an age can be underestimated. Ages exclude the time in transit, and links
+/// time out after this duration.
 const UNDER_WAY_MAX: Duration = Duration::from_secs(10);
 
-/// What became of an entry that was to be taken in.
+/// The outcome of merging an entry into the catalog.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Merged {
-    /// Nothing was known of the peer.
+    /// The peer was unknown.
     New,
-    /// It took the place of this one.
+    /// The entry has replaced the contained one.
     Replaced(VerifiedEntry),
-    /// It was there already.
+    /// The catalog already contains the entry.
     Known,
-    /// There is one of greater precedence.
+    /// The catalog contains an entry with a higher precedence.
     Outranked,
 }
 
@@ -56,32 +58,33 @@ pub(super) struct Records {
     purge_after: Duration,
     wall: WallTime,
     wall_read_at: Instant,
-    /// For each record one instant, its place, no later than its expiry. Renewing a record leaves its place in the
-    /// index alone; when the place comes up it is put where it then belongs.
+    /// The expiry index, with one check time per record that is no later than the record's expiry.
+    /// A renewal leaves the index unchanged, and the record is rescheduled when its check is due.
     expiry: BTreeSet<(Instant, PeerId)>,
-    /// No later than the first place in the index and the first grave's end.
+    /// A lower bound of the first check in the index and of the first expiry of a purged entry.
     next_purge: Instant,
-    /// What was purged or removed. Without them an entry could come back from a node that counts its age from a
-    /// moment later.
+    /// The entries that were purged or removed. Without these, a node that computes a slightly
+    /// lower age could resurrect an entry.
     graves: BTreeMap<PeerId, Grave>,
     grave_queue: VecDeque<(Instant, PeerId)>,
 }
 
-/// What is remembered of an entry that was given up.
+/// The metadata that is retained for a purged entry.
 struct Grave {
     version: EntryVersion,
     incarnation: Incarnation,
-    /// When the entry was to reach its purge age.
+    /// The time at which the entry would have reached the purge age.
     expires: Instant,
-    /// Until when it is remembered.
+    /// The time until which this metadata is retained.
     until: Instant,
 }
 
 impl Grave {
-    /// Whether `entry`, which will reach its purge age at `expires`, is no news after what was given up.
+    /// Returns whether `entry`, which expires at `expires`, is no newer than the purged entry.
     ///
-    /// A node that restarts after it was given up, under a clock that has been set back, says something new under a lower version,
-    /// and nobody is left to tell it of the higher one. So the runs are told apart, and their order is that of the ages.
+    /// A node that restarts after it was purged, with a clock that was set back, announces a lower
+    /// version, and no node has the higher version to send back to it. Entries of different
+    /// incarnations are therefore ordered by age.
     fn bars(&self, entry: &VerifiedEntry, expires: Instant) -> bool {
         let is_later_run =
             entry.incarnation != self.incarnation && expires > self.expires + UNDER_WAY_MAX;
@@ -124,7 +127,7 @@ impl Records {
         self.wall + now.since(self.wall_read_at)
     }
 
-    /// Takes in `entry`, made `age_ms` ago, if the rules allow it.
+    /// Merges `entry`, which was created `age_ms` ago, unless a rule rejects it.
     pub(super) fn accept(
         &mut self,
         now: Instant,
@@ -169,7 +172,7 @@ impl Records {
         })
     }
 
-    /// Puts in this node's own entry, made just now.
+    /// Stores this node's newly created entry.
     pub(super) fn put_own(&mut self, now: Instant, entry: VerifiedEntry) {
         self.put(now + self.purge_after, entry);
     }
@@ -179,7 +182,8 @@ impl Records {
         let former = self.catalog.record(&id).map(|record| record.place);
         let place = former.map_or(expires, |former| former.min(expires));
         if former != Some(place) {
-            // Not one more: a peer whose entries come now younger and now older would fill the index.
+            // Replace the index item instead of adding one. Otherwise, a peer whose entries
+            // alternate between low and high ages would fill the index.
             if let Some(former) = former {
                 self.expiry.remove(&(former, id));
             }
@@ -194,15 +198,15 @@ impl Records {
         self.catalog.set_place(&peer, place);
     }
 
-    /// How long ago the record's entry was made, as far as is known.
+    /// Returns the estimated age of the record's entry.
     pub(super) fn age(&self, now: Instant, record: &Record) -> Duration {
         self.purge_after.saturating_sub(record.expires.since(now))
     }
 
-    /// The record as it is sent to another node.
+    /// Returns the record's entry with its age, for sending to another node.
     pub(super) fn aged(&self, now: Instant, record: &Record) -> Aged<VerifiedEntry> {
         let entry = record.entry.clone();
-        // Rounded up, so that an age never shrinks on its way.
+        // Round up, so that forwarding never reduces an age.
         let age_ms = self.age(now, record).as_nanos().div_ceil(1_000_000);
         Aged {
             entry,
@@ -210,25 +214,25 @@ impl Records {
         }
     }
 
-    /// What is known of `peer`, ready to be sent, if it is in the catalog.
+    /// Returns the entry of `peer` with its age, if the peer is in the catalog.
     pub(super) fn aged_of(&self, now: Instant, peer: &PeerId) -> Option<Aged<VerifiedEntry>> {
         self.catalog
             .record(peer)
             .map(|record| self.aged(now, record))
     }
 
-    /// Where `peer` can be reached, if it is alive.
+    /// Returns the address of `peer`, unless the peer is unknown, has left or has no address.
     pub(super) fn address_of(&self, peer: &PeerId) -> Option<PeerAddr> {
         let record = self.catalog.record(peer)?;
         let entry = &record.entry;
         (!entry.is_departed() && !entry.addresses().is_empty()).then(|| entry.address())
     }
 
-    /// Whether an entry that is announced may be newer than what is here.
+    /// Returns whether an announced entry may be newer than the stored one.
     pub(super) fn is_news(&self, id: &EntryId) -> bool {
         match self.catalog.record(&id.peer) {
             Some(record) => record.version < id.version,
-            // One of a lower version may be of a later run.
+            // An entry with a lower version may belong to a later run.
             None => self
                 .graves
                 .get(&id.peer)
@@ -236,12 +240,12 @@ impl Records {
         }
     }
 
-    /// When [`purge`](Self::purge) may have something to do.
+    /// Returns the earliest time at which [`purge`](Self::purge) may have work to do.
     pub(super) const fn next_purge(&self) -> Instant {
         self.next_purge
     }
 
-    /// Takes out one entry that has reached its purge age; `None` where there is none left.
+    /// Removes and returns one expired entry, or returns `None` if there is none.
     pub(super) fn purge(&mut self, now: Instant) -> Option<VerifiedEntry> {
         while self
             .grave_queue
@@ -258,7 +262,7 @@ impl Records {
             if record.expires > now {
                 self.move_to(record.expires, peer);
             } else if peer == self.local {
-                // The machine was asleep; its own entry is about to be renewed.
+                // The host was suspended, and this node's own entry is about to be renewed.
                 self.move_to(now + self.purge_after, peer);
             } else {
                 return self.bury(now, &peer);
@@ -274,7 +278,7 @@ impl Records {
         None
     }
 
-    /// Takes out what is known of `peer`; it comes back only with a newer entry.
+    /// Removes the entry of `peer`. Only a newer entry can add the peer again.
     pub(super) fn bury(&mut self, now: Instant, peer: &PeerId) -> Option<VerifiedEntry> {
         let record = self.catalog.remove(peer)?;
         self.expiry.remove(&(record.place, *peer));
@@ -298,7 +302,7 @@ impl Records {
         let Some((until, peer)) = self.grave_queue.pop_front() else {
             return;
         };
-        // A later grave of the same peer has a later place in the queue.
+        // If the peer was purged again later, it has a later position in the queue.
         if self
             .graves
             .get(&peer)
@@ -316,7 +320,7 @@ impl Records {
         self.catalog.remove_unsigned(peer)
     }
 
-    /// Notes the smoothed round-trip time; whether that hides or shows the peer.
+    /// Records the smoothed RTT, and returns whether the peer's visibility has changed.
     pub(super) fn set_rtt(&mut self, peer: PeerId, rtt: Duration) -> bool {
         let was_far = self.catalog.is_far(&peer);
         self.catalog.set_rtt(peer, rtt);
@@ -331,23 +335,23 @@ impl Records {
         );
         assert!(
             self.graves.len() <= self.grave_queue.len(),
-            "a grave would never be forgotten"
+            "a purged entry is missing from the queue"
         );
         let first_place = self
             .expiry
             .first()
             .map_or(Instant::FAR_FUTURE, |(at, _)| *at);
-        assert!(self.next_purge <= first_place, "the purge comes too late");
+        assert!(self.next_purge <= first_place, "the next purge is scheduled too late");
         assert_eq!(
             self.expiry.len(),
             self.catalog.len(),
-            "each record has one place in the index"
+            "each record has exactly one item in the expiry index"
         );
         for record in self.catalog.records(&super::Range::ALL) {
             let id = record.entry.id;
             assert!(
                 self.expiry.contains(&(record.place, id)),
-                "a record is not where it says"
+                "a record is missing from the expiry index"
             );
             assert!(
                 record.place <= record.expires || id == self.local,

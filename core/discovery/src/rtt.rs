@@ -1,4 +1,4 @@
-//! Round-trip times: when to measure which, and what the measurements amount to.
+//! Schedules round-trip time (RTT) probes and smooths their samples.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -8,19 +8,19 @@ use smalti_base::id::PeerId;
 use smalti_base::rtt::Estimate;
 use smalti_base::time::{Duration, Instant};
 
-/// The most probes under way at once.
+/// The maximum number of concurrent probes.
 pub(super) const OUTSTANDING_MAX: usize = 16;
-/// The most probes begun in one interval; in larger networks each peer is measured less often.
+/// The maximum number of probes per interval. In larger networks, each peer is probed less often.
 const PER_INTERVAL: u32 = 32;
-/// A probe that has not come back by then has failed.
+/// The timeout of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct Prober {
     interval: Duration,
     peers: BTreeMap<PeerId, State>,
-    /// Peers that are to be probed, the one whose turn it is first.
+    /// The peers that wait for a probe, ordered by due time.
     due: BTreeSet<(Instant, PeerId)>,
-    /// Probes under way, the oldest first; those that have come back are passed over.
+    /// The deadlines of outstanding probes, oldest first. Completed probes are skipped.
     deadlines: VecDeque<(Instant, PeerId)>,
     outstanding: usize,
     next_at: Instant,
@@ -51,7 +51,7 @@ impl Prober {
         }
     }
 
-    /// From now on `peer` is measured, first at a random point within the interval.
+    /// Starts probing `peer`. The first probe is due at a random time within the interval.
     pub(super) fn add(&mut self, now: Instant, peer: PeerId, rng: &mut ChaCha8Rng) {
         if self.peers.contains_key(&peer) {
             return;
@@ -79,7 +79,8 @@ impl Prober {
         self.update_deadline();
     }
 
-    /// Takes in a sample, asked for or not; gives the smoothed time where there is news of it.
+    /// Records a solicited or unsolicited sample. Returns the new smoothed RTT, or `None` if the
+    /// probe failed or the peer is unknown.
     pub(super) fn sample(
         &mut self,
         now: Instant,
@@ -106,7 +107,7 @@ impl Prober {
         state.estimate.map(Estimate::smoothed)
     }
 
-    /// When [`poll`](Self::poll) has something to do.
+    /// Returns the next deadline of [`poll`](Self::poll).
     pub(super) const fn deadline(&self) -> Instant {
         self.deadline
     }
@@ -122,7 +123,7 @@ impl Prober {
             .unwrap_or(Instant::FAR_FUTURE);
     }
 
-    /// The peer to probe now, if any.
+    /// Returns the peer to probe now, if any.
     pub(super) fn poll(&mut self, now: Instant) -> Option<PeerId> {
         let peer = self.begin(now);
         self.update_deadline();
@@ -158,7 +159,7 @@ impl Prober {
     pub(super) fn check_invariants(&self) {
         assert!(
             self.outstanding <= OUTSTANDING_MAX,
-            "too many probes are under way"
+            "too many outstanding probes"
         );
         assert_eq!(
             self.due.len() + self.outstanding,
@@ -190,7 +191,8 @@ mod tests {
         (prober, ids)
     }
 
-    /// Probes until `end`, answering after `latency`, or never; gives when each peer was probed.
+    /// Runs until `end`, and returns the time and peer of each probe. Probes complete after
+    /// `latency`, or never if it is `None`.
     fn run(prober: &mut Prober, latency: Option<Duration>, end: Instant) -> Vec<(Instant, PeerId)> {
         let mut probed = Vec::new();
         let mut replies = VecDeque::new();

@@ -1,4 +1,4 @@
-//! The few peers of a catalog that a part of the node cares about.
+//! An incrementally updated subset of the catalog.
 
 use std::collections::BTreeSet;
 
@@ -6,10 +6,10 @@ use smalti_base::id::PeerId;
 
 use super::{Catalog, PeerEntry};
 
-/// The peers whose entries meet a condition, kept up with a catalog.
+/// The peers whose entries satisfy a predicate, updated incrementally from the catalog.
 ///
-/// A catalog of `n` peers changes `n` times in each interval of announcements. A node that read all of it after each change would do work that grows
-/// with the square of the network. This reads what has changed.
+/// A catalog of `n` peers changes `n` times per announce interval, so a full scan after each change
+/// would take quadratic time. A selection reads only the entries that have changed.
 #[derive(Default)]
 pub struct Selection {
     catalog: Catalog,
@@ -17,8 +17,10 @@ pub struct Selection {
 }
 
 impl Selection {
-    /// Takes in what has changed since the last call. `is_wanted` is asked about changed entries alone: a condition that wants more than
-    /// before takes a new selection.
+    /// Applies the changes to the catalog since the last call.
+    ///
+    /// `is_wanted` is evaluated only for changed entries, so a broader predicate requires a new
+    /// selection.
     pub fn update(&mut self, catalog: &Catalog, is_wanted: impl Fn(&PeerEntry) -> bool) {
         for peer in catalog.touched_since(&self.catalog) {
             if !catalog.is_local(&peer) && catalog.get(&peer).is_some_and(&is_wanted) {
@@ -30,7 +32,7 @@ impl Selection {
         self.catalog = catalog.clone();
     }
 
-    /// The entries of the selected peers, in the order of their ids. This node is never among them.
+    /// Returns the entries of the selected peers, ordered by id. The local node is never included.
     pub fn peers(&self) -> impl Iterator<Item = &PeerEntry> {
         self.selected
             .iter()

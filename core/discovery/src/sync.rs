@@ -1,8 +1,9 @@
-//! Exchange of catalogs: Meyer, "Range-Based Set Reconciliation", 2022.
+//! Catalog sync: Meyer, "Range-Based Set Reconciliation", 2022.
 //!
-//! Two nodes compare sums of ranges of their catalogs. Where the sums agree nothing more is said; where they
-//! do not, the range is split in sixteen, down to lists of a few versions; then each sends exactly what the
-//! other lacks. What is exchanged is in proportion to what differs, times the logarithm of what there is.
+//! Two nodes compare the fingerprints of ranges of their catalogs. A range with equal fingerprints
+//! is skipped. A range that differs is split into 16 subranges recursively, until it is small
+//! enough to list its versions. Each node then sends exactly the entries that the other lacks. The
+//! traffic is proportional to the number of differences times the logarithm of the catalog size.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -22,19 +23,20 @@ use super::overlay::broadcast::record_len;
 use super::range::{Fingerprint, PARTS, Range};
 use super::records::PEERS_MAX;
 
-/// Ranges with no more entries than this are listed, not split.
+/// A range with at most this many entries is listed instead of split.
 const LISTED_MAX: u32 = 8;
-/// The most sessions that this node has opened.
+/// The maximum number of outgoing sessions.
 pub(super) const OUTGOING_MAX: usize = 16;
-/// The most of them that nobody asked for.
+/// The maximum number of outgoing sessions at which a background sync can no longer start.
 const BACKGROUND_MAX: usize = 4;
-/// The most sessions that others have opened.
+/// The maximum number of incoming sessions.
 pub(super) const INCOMING_MAX: usize = 64;
-/// The most of them that one peer has opened: as many as it may open, and not so many that nobody else can.
+/// The maximum number of incoming sessions per peer. This equals the peer's own limit, and leaves
+/// room for other peers.
 const INCOMING_OF_PEER_MAX: usize = OUTGOING_MAX;
-/// A session in which the peer said nothing for this long has failed.
+/// A session fails if the peer sends nothing for this long.
 pub(super) const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
-/// The most messages of the peer in one session.
+/// The maximum number of messages that the peer may send in one session.
 const MESSAGES_MAX: u32 = 8_192;
 
 pub(super) struct Sessions {
@@ -48,43 +50,44 @@ struct Session {
     request: Option<RequestId>,
     deadline: Instant,
     messages: u32,
-    /// The peer's turn so far.
+    /// The part of the peer's turn that has been received so far.
     turn: Turn,
-    /// Whether the last turn of this node was empty, so that the peer is to close.
+    /// Whether this node's last turn was empty, in which case the peer must close the session.
     finished: bool,
     tally: Tally,
 }
 
-/// What a session has brought to light.
+/// The statistics of a session.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Tally {
-    /// Entries that were news to this node.
+    /// The number of received entries that were new to this node.
     pub(super) received: u32,
-    /// Entries, made long enough ago to have been broadcast to everyone, that one of the two lacked.
+    /// The number of entries that either node lacked although their broadcast should have
+    /// completed.
     pub(super) missed: u32,
 }
 
-/// A turn of the peer, and the answer that grows with it.
+/// The state of the peer's current turn, and the response accumulated so far.
 struct Turn {
-    /// Whether anything was in it.
+    /// Whether the turn has contained nothing so far.
     is_empty: bool,
-    /// The end of the last range asked about: the next begins beyond it.
+    /// The end of the last queried range. The next range must start after it.
     asked_to: Option<PeerId>,
     questions: Vec<Question>,
     wants: Vec<PeerId>,
-    /// Peers whose entries are to be sent.
+    /// The peers whose entries must be sent.
     gives: Vec<PeerId>,
 }
 
-/// The peer breaks the protocol.
+/// A protocol violation by the peer.
 struct Violation;
 
-/// A session that has come to its end.
+/// The outcome of a session that has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Ended {
     pub(super) peer: PeerAddr,
     pub(super) request: Option<RequestId>,
-    /// Why it is not complete; `None` where it is.
+    /// The cause of the failure, or `None` if the sync completed.
     pub(super) failure: Option<SyncFailure>,
     pub(super) is_outgoing: bool,
     pub(super) tally: Tally,
@@ -108,7 +111,8 @@ impl Sessions {
         self.sessions.keys().filter(is_outgoing).count()
     }
 
-    /// Opens a session with `peer`, unless there are too many.
+    /// Opens a session with `peer`. Returns `false` if a limit is reached, or if a background sync
+    /// would duplicate an open session.
     pub(super) fn open(
         &mut self,
         ctx: &mut Context<'_>,
@@ -149,7 +153,7 @@ impl Sessions {
         true
     }
 
-    /// A peer has opened a session.
+    /// Accepts a session that a peer has opened, or closes it if a limit is reached.
     pub(super) fn opened(&mut self, ctx: &mut Context<'_>, id: SessionId, peer: PeerId) {
         let incoming = self.sessions.len() - self.outgoing();
         let is_new = matches!(id, SessionId::Incoming(_)) && !self.sessions.contains_key(&id);
@@ -165,12 +169,12 @@ impl Sessions {
         self.deadline = self.deadline.min(ctx.now + SESSION_TIMEOUT);
     }
 
-    /// Whether there is such a session, and with whom.
+    /// Returns the peer of a session, or `None` if the session does not exist.
     pub(super) fn peer(&self, id: SessionId) -> Option<PeerId> {
         self.sessions.get(&id).map(|session| session.peer.id)
     }
 
-    /// Counts an entry that came in the session and was news.
+    /// Counts a new entry that arrived in the session, and returns the total.
     pub(super) fn count(&mut self, id: SessionId, is_missed: bool) -> u32 {
         let Some(session) = self.sessions.get_mut(&id) else {
             return 0;
@@ -180,10 +184,10 @@ impl Sessions {
         session.tally.received
     }
 
-    /// Handles a message; gives the session where this ends it. Its records are not looked at: they are in
-    /// the catalog by now.
+    /// Handles a message, and returns the outcome if the message ends the session. The caller must
+    /// already have merged the message's records into the catalog.
     ///
-    /// Entries older than `missed_age` that the peer lacks are counted as missed.
+    /// An entry that the peer lacks counts as missed if it is older than `missed_age`.
     pub(super) fn message(
         &mut self,
         ctx: &mut Context<'_>,
@@ -219,7 +223,7 @@ impl Sessions {
         None
     }
 
-    /// The session was closed by the peer, or its link was lost because of `cause`.
+    /// Handles a session that the peer has closed, or whose link has failed with `cause`.
     pub(super) fn closed(&mut self, id: SessionId, cause: Option<Arc<str>>) -> Option<Ended> {
         let session = self.sessions.remove(&id)?;
         let failure = cause.map_or(SyncFailure::Ended, SyncFailure::Link);
@@ -227,7 +231,7 @@ impl Sessions {
         Some(session.ended(id, failure))
     }
 
-    /// Ends all sessions.
+    /// Closes all sessions.
     pub(super) fn close_all(&mut self, outputs: &mut VecDeque<Output>) -> Vec<Ended> {
         self.deadline = Instant::FAR_FUTURE;
         let sessions = std::mem::take(&mut self.sessions).into_iter();
@@ -251,7 +255,7 @@ impl Sessions {
             .map(|session| session.ended(id, failure))
     }
 
-    /// Ends one session that has timed out; `None` where there is none left.
+    /// Closes one session that has timed out, or returns `None` if there is none.
     pub(super) fn handle_timeout(&mut self, ctx: &mut Context<'_>) -> Option<Ended> {
         if ctx.now < self.deadline {
             return None;
@@ -261,7 +265,8 @@ impl Sessions {
             .iter()
             .find(|(_, session)| session.deadline <= ctx.now);
         if let Some((id, session)) = late.map(|(id, session)| (*id, session)) {
-            // Its last word was said; that the peer did not close is no failure.
+            // If this node has sent its final turn, the sync is complete even though the peer did
+            // not close the session.
             let failure = (!session.finished).then_some(SyncFailure::TimedOut(SESSION_TIMEOUT));
             return self.end(ctx, id, failure);
         }
@@ -321,7 +326,7 @@ impl Default for Turn {
 }
 
 impl Turn {
-    /// Works out the answer to one message of the turn.
+    /// Computes the response to one message of the turn.
     fn take(&mut self, ctx: &Context<'_>, message: SyncMessage) -> Result<(), Violation> {
         let SyncMessage {
             questions,
@@ -342,13 +347,13 @@ impl Turn {
                 Question::List { range, items } => self.compare_list(ctx, range, &items)?,
             }
         }
-        // Each question and each want is about at least one entry that the peer says it has, none about one that
-        // another is about; of these there are no more than a catalog holds. The turn may go on for thousands of
-        // messages, and its answer is kept until its end.
+        // Each query and each request covers at least one distinct entry that the peer claims to
+        // have, and a catalog has a bounded number of entries. The limit is needed because a turn
+        // can span thousands of messages, and the response is buffered until the turn ends.
         if self.questions.len().max(self.wants.len()) > PEERS_MAX + 1 {
             return Err(Violation);
         }
-        // Nobody wants more than there is, so asking twice for the same is a mistake or worse.
+        // A correct peer never requests more entries than the catalog contains.
         if self.gives.len() + wants.len() > ctx.records.catalog().len() + LIST_MAX {
             return Err(Violation);
         }
@@ -356,7 +361,7 @@ impl Turn {
         Ok(())
     }
 
-    /// The peer's entries in `range` add up to `theirs`.
+    /// Compares `range` with the peer's fingerprint `theirs`.
     fn compare(&mut self, ctx: &Context<'_>, range: Range, theirs: Fingerprint) {
         let catalog = ctx.records.catalog();
         let mine = catalog.fingerprint(&range);
@@ -391,7 +396,7 @@ impl Turn {
         Ok(())
     }
 
-    /// The peer has exactly `theirs` in `range`.
+    /// Compares `range` with the peer's complete list of entries `theirs`.
     fn compare_list(
         &mut self,
         ctx: &Context<'_>,
@@ -422,7 +427,7 @@ impl Turn {
         Ok(())
     }
 
-    /// The answer, in messages that are not too long.
+    /// Splits the response into messages of bounded size.
     fn into_messages(
         self,
         ctx: &Context<'_>,
@@ -456,7 +461,7 @@ impl Turn {
     }
 }
 
-/// Whether the entry was made so long ago that the broadcast must have brought it.
+/// Returns whether the entry is so old that its broadcast should have completed.
 pub(super) fn is_missed(record: &Aged<VerifiedEntry>, missed_age: Duration) -> bool {
     Duration::from_millis(record.age_ms.into()) >= missed_age
 }
@@ -474,7 +479,7 @@ fn item(record: &Record) -> ListItem {
     }
 }
 
-/// Messages that are filled one after the other.
+/// Packs items into a sequence of messages.
 #[derive(Default)]
 struct Chunks {
     full: Vec<SyncMessage>,
@@ -483,7 +488,8 @@ struct Chunks {
 }
 
 impl Chunks {
-    /// The message that has room for `bytes` more, and for one more in the list counted by `count`.
+    /// Returns a message with room for `bytes` more bytes and for one more item in the list that
+    /// `count` measures.
     fn room(&mut self, bytes: usize, count: impl Fn(&SyncMessage) -> usize) -> &mut SyncMessage {
         let is_full = self.bytes + bytes > MESSAGE_BYTES_AIM || count(&self.open) >= LIST_MAX;
         if is_full && self.bytes > 0 {

@@ -1,4 +1,4 @@
-//! What travels in streams.
+//! The [`Datum`] trait, which defines how the messages of streams and functions are encoded.
 
 use std::ops::Deref;
 
@@ -11,15 +11,25 @@ use smalti_base::{schema, text, wire};
 
 use crate::streams::Criteria;
 
-/// One item of a stream.
+/// A message of a stream, or a request, reply or error of a function.
 ///
-/// Any type with serde's `Serialize` and `DeserializeOwned` is a message and travels as postcard;
-/// [`Raw`] travels as it is. Other types may be encoded by hand:
+/// Every type that implements serde's `Serialize` and `DeserializeOwned` is a datum, and is encoded
+/// with postcard. [`Raw`] sends bytes unchanged. Implement this trait to use another encoding.
 ///
+/// # Limits
+/// A serde value must not be nested more than 256 levels deep. Each sequence, map, tuple, struct,
+/// enum, option and newtype counts as one level. Deeper values are rejected, because a recursive
+/// type could otherwise overflow the consumer's stack.
+///
+/// # Examples
 /// ```
-/// use smalti_messaging::datum::{Datum, DecodeError, EncodeError};
-/// use smalti_base::id::Digest;
+/// # mod smalti {
+/// #     pub use smalti_base::id::Digest;
+/// #     pub use smalti_messaging::datum as streams;
+/// # }
 /// use bytes::{BufMut, Bytes, BytesMut};
+/// use smalti::Digest;
+/// use smalti::streams::{Datum, DecodeError, EncodeError};
 ///
 /// #[derive(Debug, PartialEq)]
 /// struct Celsius(i16);
@@ -36,7 +46,7 @@ use crate::streams::Criteria;
 ///
 ///     fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
 ///         let bytes = <[u8; 2]>::try_from(&bytes[..])
-///             .map_err(|_| DecodeError::custom("a temperature has two bytes"))?;
+///             .map_err(|_| DecodeError::custom("expected two bytes"))?;
 ///         Ok(Self(i16::from_be_bytes(bytes)))
 ///     }
 /// }
@@ -45,71 +55,80 @@ use crate::streams::Criteria;
 /// Celsius(-40).encode(&mut out).unwrap();
 /// assert_eq!(Celsius::decode(out.freeze()).unwrap(), Celsius(-40));
 /// ```
-///
-/// A type with serde must not nest deeper than 256 levels, each sequence, map, tuple, struct, enum, option and newtype being one: what
-/// does breaks the protocol, since a recursive type could otherwise lead a consumer beyond its stack.
 pub trait Datum: Send + Sized + 'static {
-    /// The fingerprint of the encoding. Where producer and consumer have different ones, the consumer reads the producer's messages
-    /// by their [`description`](Self::description).
+    /// Returns the digest that identifies the encoding.
+    ///
+    /// If the digests of a producer and a consumer differ, the consumer decodes the messages using
+    /// the producer's [`description`](Self::description).
     fn schema() -> Digest;
 
-    /// What the encoding holds, by names, so that consumers with another type can read it.
+    /// Returns the schema of the encoding, which lets consumers of another type decode it.
     ///
-    /// `None`, which is the default, where that is not known: then producer and consumer must have equal schemas.
+    /// The default is `None`. Without a description, the producer and the consumer must have the
+    /// same [`schema`](Self::schema) digest.
     #[must_use]
     fn description() -> Option<&'static Schema> {
         None
     }
 
-    /// How far this type can read what a type of another schema writes. Default: not at all.
+    /// Checks whether this type can decode values that were encoded with the schema `writer`.
+    ///
+    /// The default implementation reports every other schema as incompatible.
     #[must_use]
     fn fit(writer: &Schema) -> Compatibility {
         Compatibility::none(writer)
     }
 
-    /// The message that `bytes` encode, which a type of the schema `writer` has written. The bytes come from another node: no
-    /// assumption holds of them.
+    /// Decodes a message that was encoded with the schema `writer`. The bytes come from another
+    /// node and must be treated as untrusted.
     ///
     /// # Errors
-    /// [`DecodeError`] where it cannot be read. By default always.
+    /// Returns [`DecodeError`] if the bytes cannot be converted to this type. The default
+    /// implementation always fails.
     fn decode_as(bytes: Bytes, writer: &Schema) -> Result<Self, DecodeError> {
         let (_, _) = (bytes, writer);
-        Err(DecodeError::custom("the type reads its own encoding alone"))
+        Err(DecodeError::custom("the type does not support decoding other schemas"))
     }
 
-    /// The stream that messages of this type travel in unless another is given.
+    /// Returns the id of the default stream for this type.
     ///
-    /// By default it follows from the [`schema`](Self::schema) alone. For types with serde it follows from the name of the type, so
-    /// that a type that has changed still meets its peers.
+    /// The default implementation derives the id from the [`schema`](Self::schema) digest. For
+    /// serde types, the id is derived from the type's name, so that different versions of a type
+    /// use the same stream.
     #[must_use]
     fn stream_id() -> StreamId {
         Digest::of("stream of a schema", &[Self::schema().as_bytes()]).into()
     }
 
-    /// Appends the encoding to `out`, and nothing else.
+    /// Appends the encoded message to `out`. An implementation must not modify the existing
+    /// contents of `out`.
     ///
     /// # Errors
-    /// [`EncodeError`] where this value has no encoding; whatever was appended is then cut off.
+    /// Returns [`EncodeError`] if the value cannot be encoded. The caller then discards any bytes
+    /// that were appended.
     fn encode(&self, out: &mut BytesMut) -> Result<(), EncodeError>;
 
-    /// The message that `bytes` encode. The bytes come from another node: no assumption holds of them.
+    /// Decodes a message. The bytes come from another node and must be treated as untrusted.
     ///
     /// # Errors
-    /// [`DecodeError`] where they encode none.
+    /// Returns [`DecodeError`] if the bytes are not a valid encoding of this type.
     fn decode(bytes: Bytes) -> Result<Self, DecodeError>;
 
-    /// Whether a consumer with these criteria wants this message. It is asked on the producer's node, for each message and
-    /// each different criteria.
+    /// Returns whether this message matches a consumer's criteria.
     ///
-    /// By default nothing is known of a message that is encoded by hand, so that no comparison is satisfied;
-    /// [`Criteria::selects`] and [`Criteria::selects_bytes`] help to do better.
+    /// The producer calls this method once per message for each distinct set of criteria. The
+    /// default implementation treats every comparison as false. To support filtering with a custom
+    /// encoding, call [`Criteria::selects`] or [`Criteria::selects_bytes`].
     #[must_use]
     fn is_wanted(&self, criteria: &Criteria) -> bool {
         criteria.selects_unknown()
     }
 
-    /// The encoding, where it is at hand as bytes already: long ones are then sent without a copy. It must be what
-    /// [`encode`](Self::encode) appends. By default it is not.
+    /// Returns the encoded message if it is already available as [`Bytes`], so that a large message
+    /// can be sent without a copy.
+    ///
+    /// The result must equal the bytes that [`encode`](Self::encode) appends. The default is
+    /// `None`.
     #[must_use]
     fn encoded(&self) -> Option<&Bytes> {
         None
@@ -150,10 +169,10 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Datum for T {
     }
 }
 
-/// The message that `bytes` encode, by the schema of the type that has written them where that is another one.
+/// Decodes a message. `writer` is the sender's schema if that differs from the schema of `D`.
 ///
 /// # Errors
-/// [`DecodeError`] where it cannot be read.
+/// Returns [`DecodeError`] if the bytes cannot be decoded as a `D`.
 pub fn decode_by<D: Datum>(bytes: Bytes, writer: Option<&Schema>) -> Result<D, DecodeError> {
     match writer {
         None => D::decode(bytes),
@@ -161,13 +180,22 @@ pub fn decode_by<D: Datum>(bytes: Bytes, writer: Option<&Schema>) -> Result<D, D
     }
 }
 
-/// Bytes that travel as they are: what a consumer gets is a view of what was received, not a copy, and what is long is
-/// sent without one.
+/// A message of raw bytes, which is sent without serialization.
 ///
-/// [Criteria](Criteria::field) know it by the empty name, as bytes.
+/// A received message is a view of the receive buffer, not a copy, and large messages are also sent
+/// without a copy. In [criteria](Criteria::field), the empty field name refers to the bytes.
 ///
-/// It holds on to the segment that it arrived in (up to some 64 KiB for small messages): copy a message that is to be
-/// kept for long.
+/// A received `Raw` keeps its whole segment (a batch of up to about 64 KiB of small messages) in
+/// memory. Copy the bytes if you store them for a long time.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub use smalti_messaging::datum::Raw; }
+/// use smalti::Raw;
+///
+/// let message = Raw::from(vec![1, 2, 3]);
+/// assert_eq!(message[..], [1, 2, 3]);
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Raw(pub Bytes);
 
@@ -208,44 +236,47 @@ impl<T: Into<Bytes>> From<T> for Raw {
     }
 }
 
-/// A message has no encoding.
+/// An error from encoding a message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum EncodeError {
-    /// Its `Serialize` fails, or asks for what the wire format lacks.
+    /// The `Serialize` implementation failed, or used a feature that the wire format does not
+    /// support.
     #[error(transparent)]
     Codec(wire::EncodeError),
-    /// A hand-written encoding refuses it.
-    #[error("the message cannot be encoded: {0}")]
+    /// A custom [`Datum::encode`] implementation rejected the value.
+    #[error("failed to encode the message: {0}")]
     Custom(Box<str>),
 }
 
 impl EncodeError {
-    /// The error of a hand-written encoding.
+    /// Creates an error for a custom [`Datum::encode`] implementation.
     #[must_use]
     pub fn custom(reason: impl Into<Box<str>>) -> Self {
         Self::Custom(reason.into())
     }
 }
 
-/// Bytes that were received are no message of the type.
+/// An error from decoding a message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DecodeError {
-    /// They are not what the type's `Deserialize` reads.
+    /// The `Deserialize` implementation could not decode the bytes.
     #[error(transparent)]
     Codec(wire::DecodeError),
-    /// Another type has written them, and this one cannot read them.
+    /// The message was encoded with another schema, and cannot be converted to this type.
     #[error(transparent)]
     Read(Box<schema::ReadError>),
-    /// A hand-written encoding refuses them.
-    #[error("the bytes are no message of the type: {0}")]
+    /// A custom [`Datum::decode`] implementation rejected the bytes.
+    #[error("failed to decode the message: {0}")]
     Custom(Box<str>),
 }
 
 impl DecodeError {
-    /// Creates the error of a hand-written encoding. The reason may quote the message, so control
-    /// characters are escaped and the result is truncated to 1,024 bytes.
+    /// Creates an error for a custom [`Datum::decode`] implementation.
+    ///
+    /// The reason may quote the message, so control characters are escaped and the result is
+    /// truncated to 1,024 bytes.
     #[must_use]
     pub fn custom(reason: impl Into<Box<str>>) -> Self {
         Self::Custom(text::escape(&reason.into()).into())

@@ -1,4 +1,5 @@
-//! The answer of a node to peers that inspect it: its groups, its streams, its functions, and the names behind its ids.
+//! The inspection protocol, with which a peer queries a node's groups, streams, functions and the
+//! names of its ids.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,16 +23,16 @@ use crate::meters::{Direction, FunctionMetrics, FunctionRole, StreamMetrics};
 use crate::streams::Streams;
 use crate::task::Tasks;
 
-/// The most that is told and taken in of one node: groups, streams, functions, names and consumers together.
+/// The maximum number of reports of all kinds that are sent or accepted in one inspection.
 const REPORTS_MAX: usize = 10_000;
 
 /// The estimated memory of one report, in bytes.
 const REPORT_BYTES: usize = 512;
 
-/// The longest name that is told, in bytes. The rest is cut off.
+/// The maximum length of a reported name, in bytes. Longer names are truncated.
 const NAME_LEN_MAX: usize = 100;
 
-/// The questions that peers ask about a node.
+/// The protocol for inspecting a node.
 pub(crate) struct Inspections;
 
 impl Protocol for Inspections {
@@ -43,22 +44,23 @@ impl Protocol for Inspections {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Message {
-    /// The question, which the node that opens the link sends once. The answer is all of the others, until the stream ends.
+    /// The request, which the node that opens the link sends once. The response is a sequence of
+    /// the other variants, and ends with the stream.
     Ask,
     /// The name of a tag of the node.
     Tag(
         Tag,
         #[serde(deserialize_with = "text::deserialize")] Box<str>,
     ),
-    /// One for each group.
+    /// Sent once per group.
     Group(Box<GroupReport>),
-    /// One for each stream, and way that its messages go.
+    /// Sent once per stream and direction.
     Stream(Box<StreamReport>),
-    /// One for each consumer that cannot read a stream.
+    /// Sent once per consumer that cannot decode a stream.
     Unread(Box<IncompatibleConsumer>),
-    /// One for each function that the node has served, and for each that it has called.
+    /// Sent once per function that the node has served, and once per function that it has called.
     Function(Box<FunctionReport>),
-    /// One for each stream of which the node keeps what it has sent.
+    /// Sent once per stream for which the node retains a history.
     History(HistoryReport),
     /// The name of a voter that has left the catalog.
     Voter(
@@ -67,65 +69,78 @@ pub(crate) enum Message {
     ),
 }
 
-/// The answer of a node that was inspected. Nothing of it is proved.
+/// The state that a node reports about itself when it is [inspected](crate::Network::inspect).
 ///
-/// All strings are escaped and truncated, so that they are safe to print.
+/// The contents are not verified. All strings are escaped and truncated, so that they are safe to
+/// print.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(
+/// #     network: smalti::Network,
+/// #     peer: smalti::PeerId,
+/// # ) -> Result<(), Box<dyn std::error::Error>> {
+/// for group in network.inspect(peer).await?.groups {
+///     println!("{}: {:?} in term {}", group.name, group.role, group.term);
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Inspection {
-    /// The names of its tags, as far as it knows them.
+    /// The names of the node's tags. Tags whose names the node does not know are omitted.
     pub tags: BTreeMap<Tag, Box<str>>,
-    /// Its groups; collections are groups too.
+    /// The node's groups, including those of collections.
     pub groups: Vec<GroupReport>,
-    /// The streams that it has produced or consumed.
+    /// The streams that the node has produced or consumed.
     pub streams: Vec<StreamReport>,
-    /// The consumers that cannot read its streams.
+    /// The consumers that cannot decode the node's streams.
     pub incompatible_consumers: Vec<IncompatibleConsumer>,
-    /// The functions that it has served or called.
+    /// The functions that the node has served or called.
     pub functions: Vec<FunctionReport>,
-    /// What it keeps of the streams that it produces.
+    /// The retained histories of the streams that the node produces.
     pub histories: Vec<HistoryReport>,
     /// The names under which it knew voters that have left the catalog, as [`PeerId::short`]
     /// returns them on that node.
     pub departed_voters: BTreeMap<PeerId, Box<str>>,
 }
 
-/// What a producer keeps of what it has sent.
+/// The size of the history that a producer retains.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct HistoryReport {
-    /// The stream.
+    /// The id of the stream.
     pub stream: StreamId,
-    /// The messages that late consumers can have.
+    /// The number of messages that are available to late consumers.
     pub messages: u64,
-    /// What they take in memory or on disk, in bytes.
+    /// The size of those messages in memory or on disk, in bytes.
     pub bytes: u64,
 }
 
-/// The counts that a node has kept of a function since its start.
+/// A node's counters for one function, since the node started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct FunctionReport {
-    /// The function.
+    /// The id of the function.
     pub function: FunctionId,
-    /// Its name on that node.
+    /// The name of the function on the inspected node.
     #[serde(deserialize_with = "text::deserialize")]
     pub name: Box<str>,
-    /// Whether the node serves it, or calls it on others.
+    /// Whether the counters describe the node as a handler (`true`) or as a caller (`false`).
     pub is_served: bool,
-    /// Calls that had a reply.
+    /// The number of calls that had a reply.
     pub calls: u64,
-    /// How long they took together.
+    /// The total duration of those calls.
     pub time: Duration,
-    /// Calls that were refused, or had no reply.
+    /// The number of calls that were refused or had no reply.
     pub refused: u64,
 }
 
-/// A consumer that is there and cannot read what a producer sends.
+/// A consumer whose type cannot decode a producer's messages.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct IncompatibleConsumer {
-    /// The stream.
+    /// The id of the stream.
     pub stream: StreamId,
     /// The consumer's node.
     pub consumer: PeerId,
@@ -133,51 +148,51 @@ pub struct IncompatibleConsumer {
     pub difference: Difference,
 }
 
-/// The counts that a node has kept of a stream since its start.
+/// A node's counters for one stream, since the node started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct StreamReport {
-    /// The stream.
+    /// The id of the stream.
     pub stream: StreamId,
-    /// Its name on that node.
+    /// The name of the stream on the inspected node.
     #[serde(deserialize_with = "text::deserialize")]
     pub name: Box<str>,
-    /// Whether the node sends the messages, or has them from others.
+    /// Whether the counters describe the node as a producer (`true`) or as a consumer (`false`).
     pub is_produced: bool,
-    /// Messages; each counts once for each consumer.
+    /// The number of messages. A message is counted once per consumer.
     pub messages: u64,
-    /// Their bytes.
+    /// The encoded size of those messages, in bytes.
     pub bytes: u64,
-    /// Messages that consumers of the node have missed.
+    /// The number of messages that the node's consumers have missed.
     pub missed: u64,
 }
 
-/// Where a node says that it stands in one of its groups.
+/// The status that an inspected node reports for one of its groups.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct GroupReport {
-    /// The group.
+    /// The id of the group.
     pub group: GroupId,
-    /// Its name on that node.
+    /// The name of the group on the inspected node.
     #[serde(deserialize_with = "text::deserialize")]
     pub name: Box<str>,
     /// The generation that the node belongs to.
     pub generation: Option<Generation>,
-    /// What the node does in it.
+    /// The node's Raft role.
     pub role: Role,
     /// The latest term that the node has seen.
     pub term: Term,
-    /// The leader that the node follows, or itself.
+    /// The leader that the node knows, which may be the node itself.
     pub leader: Option<PeerId>,
-    /// The voters, as far as the node's log goes.
+    /// The voters according to the node's log.
     pub voters: Arc<[PeerId]>,
-    /// Up to which entry of the log the node knows all to be committed.
+    /// The highest log index that the node knows to be committed.
     pub committed: Index,
-    /// The latest entry that the node has applied.
+    /// The index of the last entry that the node has applied.
     pub applied: Index,
-    /// Commands and queries are answered at this node.
+    /// Whether the group is [online](crate::groups::When::online) on the node.
     pub is_online: bool,
-    /// The voters that are silent, where too many are and the group has lost its quorum.
+    /// The unreachable voters, if the group has lost its quorum.
     pub missing: Option<Arc<[PeerId]>>,
     /// The conflict between generations of the group that waits for an operator.
     pub conflict: Option<Conflict>,
@@ -239,12 +254,12 @@ impl From<FunctionMetrics> for FunctionReport {
     }
 }
 
-/// The name, or its beginning where it is too long.
+/// Escapes a name and truncates it to [`NAME_LEN_MAX`].
 fn cut(name: &str) -> Box<str> {
     text::escape_within(name, NAME_LEN_MAX).into()
 }
 
-/// The parts of a node that its answers tell of.
+/// The components of a node that provide its inspection reports.
 #[derive(Clone)]
 pub(crate) struct Inspected {
     pub(crate) discovery: Discovery,
@@ -300,7 +315,7 @@ impl Inspected {
     }
 }
 
-/// Answers peers for as long as the node runs.
+/// Serves inspections until the node shuts down.
 pub(crate) async fn serve(tasks: Tasks, inspected: Inspected, listener: Listener<Inspections>) {
     let answer = |link, request, permit| answer(link, request, permit, inspected);
     listener.serve(tasks, "answer inspection", answer).await;
@@ -315,16 +330,16 @@ async fn answer(link: Link<Inspections>, request: Message, permit: Permit, inspe
     let (mut sender, _receiver) = link.split();
     for report in reports {
         if let Err(error) = sender.send(&report).await {
-            tracing::debug!(peer = %sender.peer().short(), %error, "an inspection was not answered");
+            tracing::debug!(peer = %sender.peer().short(), %error, "failed to answer an inspection");
             return;
         }
     }
     sender.finish();
-    // The connection is kept until the answer is there. An error means that nobody waits for it.
+    // Hold the connection until the response is delivered. An error means that the peer left.
     let _ = sender.stopped().await;
 }
 
-/// Asks `peer` what it says of itself.
+/// Inspects `peer` and collects its reports.
 pub(crate) async fn ask(connections: &Connections, peer: PeerId) -> Result<Inspection, LinkError> {
     let mut link = connections.open::<Inspections>(peer).await?;
     link.send(&Message::Ask).await?;

@@ -1,7 +1,23 @@
-//! The counts and durations that a node keeps of itself, for whoever looks at it from outside.
+//! Metrics and readiness of a node.
 //!
-//! Each node has its own metrics: several share a process. Code on hot paths counts by atomic additions alone; all else is read when
-//! somebody asks.
+//! [`Network::metrics`](crate::Network::metrics) returns a [`Metrics`] handle, which takes a
+//! [`MetricsSnapshot`] of the node's streams, functions, groups and connections.
+//!
+//! # Examples
+//! ```no_run
+//! # fn example(network: smalti::Network) {
+//! let snapshot = network.metrics().read();
+//! println!("{} peers", snapshot.peers);
+//! if let Some(reasons) = snapshot.not_ready() {
+//!     eprintln!("{reasons}");
+//! }
+//! # }
+//! ```
+//!
+//! # Guarantees
+//! - Metrics are per node. Nodes that share a process do not share counters.
+//! - Hot paths record metrics with atomic additions only. All other values are computed when the
+//!   metrics are read.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -22,7 +38,19 @@ pub use crate::meters::{
 use crate::store::Store;
 use crate::streams::Streams;
 
-/// A node's metrics, to be [read](Self::read) at any moment. A clone is the same node's; none keeps the node alive.
+/// A handle for [reading](Self::read) a node's metrics.
+///
+/// Clones refer to the same node. A handle does not keep the node alive.
+///
+/// # Examples
+/// ```no_run
+/// # fn example(network: smalti::Network) {
+/// let metrics = network.metrics();
+/// for group in metrics.read().groups {
+///     println!("{}: applied index {}", group.name, group.status.applied);
+/// }
+/// # }
+/// ```
 #[derive(Clone)]
 pub struct Metrics {
     pub(crate) network: NetworkId,
@@ -31,7 +59,7 @@ pub struct Metrics {
     pub(crate) groups: Groups,
     pub(crate) functions: Functions,
     pub(crate) connections: Connections,
-    /// `None` where there is no data directory.
+    /// `None` if the node has no data directory.
     pub(crate) store: Option<Store>,
     pub(crate) served_at: Arc<OnceLock<SocketAddr>>,
 }
@@ -42,44 +70,47 @@ impl std::fmt::Debug for Metrics {
     }
 }
 
-/// The counts and durations of a node since its start, and how it stands at this moment.
+/// A node's current status, with its counters and histograms since it started.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct MetricsSnapshot {
-    /// The network that the node is in.
+    /// The id of the node's network.
     pub network: NetworkId,
-    /// The node.
+    /// The id of the node.
     pub peer: PeerId,
     /// The node's [name](crate::NetworkBuilder::with_name), if it has one.
     pub name: Option<Arc<str>>,
-    /// The other nodes of the network, as far as this one knows.
+    /// The number of other nodes in this node's catalog.
     pub peers: usize,
     /// The bootstrap peers that the node cannot reach, each with the duration of the outage.
     pub unreachable_bootstrap_peers: BTreeMap<String, Duration>,
-    /// By how much this node's clock is behind those of most others, at least. Zero where it is less than [`max_time_drift`](crate::discovery::Config::max_time_drift).
+    /// A lower bound on how far this node's clock is behind the clocks of most other nodes. Zero if
+    /// the offset is less than [`max_time_drift`](crate::discovery::Config::max_time_drift).
     pub clock_behind: Duration,
-    /// How often peers have broken a protocol.
+    /// The number of protocol violations by peers.
     pub violations: u64,
-    /// The number of refused connections and requests, for every reason.
+    /// The number of refused connections and requests, by reason.
     pub refusals: BTreeMap<RefusalReason, u64>,
-    /// How long it took to write to disk, with the sync; `None` without a data directory.
+    /// The latency of disk writes, including the sync, or `None` without a data directory.
     pub disk_writes: Option<HistogramSnapshot>,
     /// The streams that are open on this node, or were closed in the last five minutes.
     pub streams: Vec<StreamMetrics>,
-    /// The groups that the node is in, those of collections among them.
+    /// The groups that the node has joined, including those of collections.
     pub groups: Vec<GroupMetrics>,
     /// The functions that have had a handler or caller on this node in the last five minutes.
     pub functions: Vec<FunctionMetrics>,
 }
 
 impl Metrics {
-    /// Where they are [served](crate::NetworkBuilder::with_prometheus_addr) over HTTP; `None` where they are not.
+    /// Returns the address of the [Prometheus
+    /// endpoint](crate::NetworkBuilder::with_prometheus_addr), or `None` if the node does not serve
+    /// one.
     #[must_use]
     pub fn served_at(&self) -> Option<SocketAddr> {
         self.served_at.get().copied()
     }
 
-    /// How often peers have broken a protocol.
+    /// Returns the number of protocol violations by peers.
     pub(crate) fn violations(&self) -> u64 {
         self.connections.violations() + self.groups.violations()
     }
@@ -89,7 +120,17 @@ impl Metrics {
         self.served_at.get_or_init(|| address);
     }
 
-    /// Reads all. Takes a lock for a moment for each group, and none that a hot path waits for.
+    /// Returns a snapshot of all metrics.
+    ///
+    /// This method briefly takes one lock per group, and takes no lock that a hot path waits for.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(network: smalti::Network) {
+    /// let snapshot = network.metrics().read();
+    /// println!("{} protocol violations", snapshot.violations);
+    /// # }
+    /// ```
     #[must_use]
     pub fn read(&self) -> MetricsSnapshot {
         MetricsSnapshot {

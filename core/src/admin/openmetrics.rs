@@ -1,4 +1,4 @@
-//! A node's metrics as OpenMetrics text.
+//! Encodes a node's metrics in the OpenMetrics text format.
 
 use std::fmt;
 use std::sync::Arc;
@@ -26,7 +26,6 @@ impl Metrics {
     ///
     /// # Examples
     /// ```
-    /// # use smalti_core as smalti;
     /// fn metrics_page(network: &smalti::Network, orders: u64) -> String {
     ///     let own = format!("# TYPE orders counter\norders_total {orders}\n");
     ///     own + &network.metrics().encode()
@@ -40,7 +39,7 @@ impl Metrics {
 
 type Labels<'a, const N: usize> = [(&'static str, &'a str); N];
 
-/// The metrics, as Prometheus reads them.
+/// Encodes a snapshot as OpenMetrics text.
 fn of(mut reading: MetricsSnapshot) -> String {
     let streams = reading.streams.iter_mut();
     let streams = streams.map(|it| (it.direction, it.stream.short(), &mut it.name));
@@ -59,11 +58,11 @@ fn of(mut reading: MetricsSnapshot) -> String {
     let mut registry = Registry::with_prefix("smalti");
     registry.register_collector(Box::new(Collected(reading)));
     let mut text = String::new();
-    encode(&mut text, &registry).expect("a string takes any text");
+    encode(&mut text, &registry).expect("writing to a String cannot fail");
     text
 }
 
-/// Adds their ids to names that several have: two with the same labels would be one to Prometheus.
+/// Appends the id to each duplicate name, because Prometheus treats equal labels as one series.
 fn tell_apart(mut named: Vec<(Direction, String, &mut Arc<str>)>) {
     named.sort_by(|one, other| (one.0, &*one.2).cmp(&(other.0, &*other.2)));
     for alike in named.chunk_by_mut(|one, other| (one.0, &*one.2) == (other.0, &*other.2)) {
@@ -96,7 +95,7 @@ impl Collector for Collected {
             ..
         } = &self.0;
         let mut metrics = Writer(&mut encoder);
-        // Not its name: where a network has no secret, whoever knows that is let in.
+        // Expose the id, not the name: without a secret, the name suffices to join the network.
         let (network, peer) = (network.short(), peer.to_string());
         let version = env!("CARGO_PKG_VERSION");
         let labels = [
@@ -105,11 +104,11 @@ impl Collector for Collected {
             ("name", name.as_deref().unwrap_or_default()),
             ("version", version),
         ];
-        metrics.info("node", "The node.", labels)?;
+        metrics.info("node", "The identity and version of the node.", labels)?;
         let alone = [(no_labels(), *peers as u64)];
         metrics.gauge(
             "peers",
-            "Other nodes of the network that this one knows.",
+            "Number of other nodes in this node's catalog.",
             alone,
         )?;
         let outages = unreachable_bootstrap_peers.iter();
@@ -117,18 +116,18 @@ impl Collector for Collected {
         let help = "How long a bootstrap peer has been unreachable. Absent if it is reachable.";
         metrics.gauge("bootstrap_unreachable_seconds", help, outages)?;
         let alone = [(no_labels(), clock_behind.as_secs())];
-        let help = "Whole seconds by which most others date their entries in the future, where that is 10 or more.";
+        let help = "Whole seconds by which this node's clock is behind most peers, or 0 if less than 10.";
         metrics.gauge("clock_behind_seconds", help, alone)?;
         let alone = [(no_labels(), *violations)];
         let help =
-            "How often peers have broken a protocol, for which their connections were closed.";
+            "Protocol violations by peers, each of which closed a connection.";
         metrics.counter("protocol_violations", help, None, alone)?;
         let refusals = refusals.iter();
         let refusals = refusals.map(|(reason, count)| ([("reason", reason.as_str())], *count));
         let help = "Connections and requests that the node has refused.";
         metrics.counter("refusals", help, None, refusals)?;
         if let Some(writes) = disk_writes {
-            let help = "How long it took to make writes durable.";
+            let help = "Latency of durable writes.";
             metrics.histogram("disk_write", help, [(no_labels(), writes)])?;
         }
         encode_streams(&mut metrics, streams)?;
@@ -148,9 +147,9 @@ fn encode_streams(metrics: &mut Writer<'_, '_>, streams: &[StreamMetrics]) -> fm
             (labels, count(it))
         })
     };
-    let help = "Messages of streams, counted once for each consumer.";
+    let help = "Stream messages, counted once per consumer.";
     metrics.counter("stream_messages", help, None, of(|it| it.messages))?;
-    let help = "Bytes of these messages, encoded.";
+    let help = "Encoded size of stream messages.";
     metrics.counter("stream", help, Some(&Unit::Bytes), of(|it| it.bytes))?;
     let consumed = || {
         streams
@@ -162,13 +161,13 @@ fn encode_streams(metrics: &mut Writer<'_, '_>, streams: &[StreamMetrics]) -> fm
     metrics.counter("stream_missed_messages", help, None, missed)?;
     let kept = || streams.iter().filter_map(|it| Some((it, it.retained?)));
     let messages = kept().map(|(it, kept)| ([("stream", &*it.name)], kept.messages));
-    let help = "Messages that this node's producers keep for late consumers.";
+    let help = "Messages that this node's producers retain for late consumers.";
     metrics.gauge("stream_kept_messages", help, messages)?;
     let bytes = kept().map(|(it, kept)| ([("stream", &*it.name)], kept.bytes));
-    let help = "What these messages take, in memory or on disk.";
+    let help = "Size of the retained messages, in memory or on disk.";
     metrics.gauge("stream_kept_bytes", help, bytes)?;
     let delays = consumed().map(|it| ([("stream", &*it.name)], &it.delays));
-    let help = "How old messages were when they came, by the clocks of the two nodes.";
+    let help = "Age of messages on arrival, according to the clocks of the two nodes.";
     metrics.histogram("stream_delay", help, delays)
 }
 
@@ -180,26 +179,26 @@ fn encode_functions(metrics: &mut Writer<'_, '_>, functions: &[FunctionMetrics])
     let calls = functions
         .iter()
         .map(|it| ([("function", &*it.name), ("side", side(it))], &it.calls));
-    let help = "How long calls took until their reply, or the first of several.";
+    let help = "Latency of calls until their first reply.";
     metrics.histogram("function_call", help, calls)?;
     let refused = functions
         .iter()
         .map(|it| ([("function", &*it.name), ("side", side(it))], it.refused));
-    let help = "Calls that were refused, or had no reply.";
+    let help = "Calls that were refused or had no reply.";
     metrics.counter("function_refused_calls", help, None, refused)
 }
 
-/// The name of something that is measured of each group, what it says, and where it is.
+/// The name, the help text and the accessor of a per-group metric.
 type OfGroup<'a, T> = (&'static str, &'static str, fn(&'a GroupMetrics) -> T);
 
 fn encode_groups(metrics: &mut Writer<'_, '_>, groups: &[GroupMetrics]) -> fmt::Result {
     let gauges: [OfGroup<u64>; 10] = [
-        ("group_leads", "1 where this node leads the group.", |it| {
+        ("group_leads", "1 if this node is the leader of the group.", |it| {
             it.status.is_leader().into()
         }),
         (
             "group_online",
-            "1 where commands and queries are answered at this node.",
+            "1 if this node serves commands and queries.",
             |it| it.status.is_online.into(),
         ),
         (
@@ -217,25 +216,25 @@ fn encode_groups(metrics: &mut Writer<'_, '_>, groups: &[GroupMetrics]) -> fmt::
             "1 if the group can serve on this node, as reported by /readyz.",
             |it| it.unavailable.is_none().into(),
         ),
-        ("group_voters", "Voters of the group.", |it| {
+        ("group_voters", "Number of voters in the group.", |it| {
             it.status.voters.len() as u64
         }),
-        ("group_term", "The term of the group's leader.", |it| {
+        ("group_term", "The latest term that this node has seen.", |it| {
             it.status.term.0
         }),
         (
             "group_committed_index",
-            "Up to which entry of the log this node knows all to be committed.",
+            "Highest log index that this node knows to be committed.",
             |it| it.status.committed.0,
         ),
         (
             "group_applied_index",
-            "The latest entry of the log that this node has applied.",
+            "Index of the last log entry that this node has applied.",
             |it| it.status.applied.0,
         ),
         (
             "group_commands",
-            "Commands that the group has applied in its present generation.",
+            "Commands that the group has applied in its current generation.",
             |it| it.status.commands,
         ),
     ];
@@ -252,17 +251,17 @@ fn encode_groups(metrics: &mut Writer<'_, '_>, groups: &[GroupMetrics]) -> fmt::
     let histograms: [OfGroup<&HistogramSnapshot>; 3] = [
         (
             "group_command",
-            "How long commands of this node took until they were applied here.",
+            "Latency of this node's commands until they are applied locally.",
             |it| &it.commands,
         ),
         (
             "group_strong_read",
-            "How long strong reads of this node took.",
+            "Latency of this node's strong reads.",
             |it| &it.strong_reads,
         ),
         (
             "group_election",
-            "How long this node knew of no leader, each time that there was none.",
+            "Duration of each period in which this node knew no leader.",
             |it| &it.elections,
         ),
     ];
@@ -279,7 +278,7 @@ const fn no_labels() -> Labels<'static, 0> {
     []
 }
 
-/// Writes one kind of metric after the other, with all that it is measured of.
+/// Writes one metric family at a time, with all of its series.
 struct Writer<'a, 'b>(&'a mut DescriptorEncoder<'b>);
 
 impl Writer<'_, '_> {

@@ -25,10 +25,10 @@ use crate::tickets::Gate;
 /// The label of the TLS exporter that binds the proofs to their connection.
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-smalti-admin";
 
-/// So many bytes of a backup are in one message.
+/// The maximum number of backup bytes in one message.
 const PART_LEN: usize = 64 << 10;
 
-/// The longest backup that is taken in, in bytes.
+/// The maximum size of a received backup, in bytes.
 const BACKUP_LEN_MAX: usize = 4 << 30;
 
 /// The time after which a transfer without progress fails. It includes taking a large backup.
@@ -52,7 +52,7 @@ pub(crate) enum Message {
     Answer(Result<Accepted, OperationRefused>),
     /// The next bytes of a backup.
     Part(Bytes),
-    /// All parts of a backup were sent, or it has been put back; or why not.
+    /// Reports that all parts of a backup were sent or that it was restored, or reports the error.
     End(Result<(), BackupError>),
 }
 
@@ -107,24 +107,24 @@ pub struct VerifiedMember {
     pub requires_tickets: bool,
 }
 
-/// A node has not done what an operator wants.
+/// The error returned by an admin command or a remote read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum OperationError {
-    /// The node refuses.
+    /// The node refused the request.
     #[error(transparent)]
     Refused(#[from] OperationRefused),
     /// The peer has not proved that it is a writer of the group that the [`GroupCredentials`]
     /// describe. No backup data was sent or accepted.
     #[error("the node has not proved that it is a writer of the group with the given credentials")]
     Unproved,
-    /// The backup was not taken, or not put back.
+    /// The node failed to take or restore the backup.
     #[error(transparent)]
     Backup(#[from] BackupError),
-    /// The node sends something else than a backup.
-    #[error("what the node sends cannot be used: {0}")]
+    /// The node sent data that is not a valid backup.
+    #[error("the node sent an invalid backup: {0}")]
     InvalidBackup(#[from] InvalidBackup),
-    /// The node cannot be asked, or does not answer. It may have done it.
+    /// The node is unreachable or did not respond. The operation may have taken effect.
     #[error(transparent)]
     Link(#[from] LinkError),
 }
@@ -132,7 +132,7 @@ pub enum OperationError {
 /// The operators that a node names, or `None` if it accepts the credentials of a writer instead.
 pub(crate) type Operators = Option<Arc<BTreeSet<PeerId>>>;
 
-/// Does what operators want, for as long as the node runs.
+/// Serves admin commands until the node shuts down.
 pub(crate) async fn serve(
     tasks: Tasks,
     groups: Groups,
@@ -154,12 +154,12 @@ async fn answer(
     let mut permit = Some(permit);
     let answered = obey(&mut link, &groups, &operators, question, &mut permit).await;
     if let Err(error) = answered {
-        tracing::debug!(operator = %operator.short(), %error, "an operator was not answered");
+        tracing::debug!(operator = %operator.short(), %error, "failed to answer an admin command");
         return;
     }
     let (mut sender, _receiver) = link.split();
     sender.finish();
-    // The connection is kept until the answer is there. An error means that nobody waits for it.
+    // Hold the connection until the response is delivered. An error means that the peer left.
     let _ = sender.stopped().await;
 }
 
@@ -225,7 +225,8 @@ async fn obey(
                 return link.send(&Message::Answer(Err(why))).await;
             }
             let end = match received {
-                // An operator whose link has ended does not know what comes of it, and may try again elsewhere.
+                // If the link closes, abort: the operator cannot learn the result and may retry on
+                // another node.
                 Ok(backup) => crate::select! {
                     restored = groups.restore(group, &backup) => restored.map(drop),
                     _ = link.recv() => return Ok(()),
@@ -284,7 +285,7 @@ fn session(link: &Link<Operations>, group: GroupId) -> Result<AdminSession, Link
     Ok(AdminSession { group, exporter })
 }
 
-/// Sends a backup; `told` learns how many bytes are on their way.
+/// Sends a backup, and reports the number of bytes sent so far to `told`.
 async fn send_parts(
     tasks: &Tasks,
     link: &mut Link<Operations>,
@@ -304,7 +305,7 @@ async fn send_parts(
     Ok(())
 }
 
-/// Takes in a backup; `told` learns how many bytes are there.
+/// Receives a backup, and reports the number of bytes received so far to `told`.
 async fn recv_parts(
     tasks: &Tasks,
     link: &mut Link<Operations>,

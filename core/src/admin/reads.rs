@@ -331,6 +331,21 @@ pub enum JsonEvent {
 /// Receives a collection from one member, without joining its group or knowing its types.
 ///
 /// Create it with [`Network::read_json`](crate::Network::read_json).
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(
+/// #     network: smalti::Network,
+/// #     peer: smalti::PeerId,
+/// #     credentials: smalti::groups::GroupCredentials,
+/// # ) -> Result<(), Box<dyn std::error::Error>> {
+/// let watch = false;
+/// let mut reader = network.read_json(peer, credentials, watch).await?;
+/// while let Some(event) = reader.recv().await? {
+///     println!("{event:?}");
+/// }
+/// # Ok(()) }
+/// ```
 pub struct JsonReader {
     tasks: Tasks,
     receiver: LinkReceiver<Reads>,

@@ -21,7 +21,6 @@ use crate::runtime::BoxFuture;
 ///
 /// # Examples
 /// ```
-/// # use smalti_core as smalti;
 /// use smalti::Network;
 /// use smalti::collections::{CollectionConfig, Map, MapWriter, OpenError};
 /// use smalti::groups::Storage;

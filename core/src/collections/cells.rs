@@ -1,4 +1,4 @@
-//! Reads and writes of a `Cell` and a `Once`.
+//! The read and write methods of `Cell` and `Once`.
 
 use smalti_collections::{AnyValue, CellOperation, Expected, OnceOperation, Value};
 
@@ -7,29 +7,37 @@ use super::roles::{exchanges, roles, writes};
 use crate::collections::kinds::{Cell, Once};
 use crate::groups::Stopped;
 
-/// Reads a [`Cell`].
+/// A read-only handle to a [`Cell`].
 pub type CellReader<T> = Reader<Cell<T>>;
 
-/// Reads and writes a [`Cell`].
+/// A read-write handle to a [`Cell`].
 pub type CellWriter<T> = Writer<Cell<T>>;
 
-/// Reads a [`Once`].
+/// A read-only handle to a [`Once`].
 pub type OnceReader<T> = Reader<Once<T>>;
 
-/// Reads and writes a [`Once`].
+/// A read-write handle to a [`Once`].
 pub type OnceWriter<T> = Writer<Once<T>>;
 
 roles!([T: Value] Cell<T>);
 roles!([T: Value] Once<T>);
 
 impl<T: Value> Reader<Cell<T>> {
-    /// The value, cloned. O(1).
+    /// Returns a clone of the value in the local replica. O(1).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::CellWriter;
+    /// # async fn example(limit: CellWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
+    /// let current = limit.read().unwrap_or(100);
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn read(&self) -> Option<T> {
         self.view().read().cloned()
     }
 
-    /// The same as [`read`](Self::read).
+    /// Returns a clone of the value. This is an alias of [`read`](Self::read).
     #[must_use]
     pub fn get(&self) -> Option<T> {
         self.read()
@@ -41,7 +49,7 @@ impl<T: Value> Reader<Cell<T>> {
         !self.is_empty()
     }
 
-    /// Whether there is none. O(1).
+    /// Returns whether the cell has no value. O(1).
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.view().is_empty()
@@ -49,19 +57,39 @@ impl<T: Value> Reader<Cell<T>> {
 }
 
 writes!([T: Value] Cell<T> {
-    /// Puts a value, and gives the one that was there. O(1).
+    /// Sets the value and returns the previous value. O(1).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::CellWriter;
+    /// # async fn example(limit: CellWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
+    /// let previous: Option<u64> = limit.write(500).await?.output;
+    /// # Ok(()) }
+    /// ```
     fn write(value: T) -> Option<T> = CellOperation::Write(Some(AnyValue::new(value)));
 
-    /// The same as [`write`](Self::write).
+    /// Sets the value and returns the previous value. This is an alias of [`write`](Self::write).
     fn set(value: T) -> Option<T> = CellOperation::Write(Some(AnyValue::new(value)));
 
-    /// Removes the value, and gives it. O(1).
+    /// Removes the value and returns it. O(1).
     fn clear() -> Option<T> = CellOperation::Write(None);
 });
 
 exchanges!([T: Value] Cell<T> {
-    /// Puts the value `new`, or none, if what is there equals `expected`. Gives what was there: `Ok` where it was
-    /// exchanged, `Err` where not. O(1).
+    /// Replaces the value with `new` if it equals `expected`. `None` stands for an empty cell.
+    ///
+    /// The result contains the previous value. The result is `Ok` if the value was replaced, and
+    /// `Err` otherwise. O(1).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::CellWriter;
+    /// # async fn example(limit: CellWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
+    /// if let Err(current) = limit.compare_exchange(Some(500), Some(600)).await? {
+    ///     println!("the limit is {:?}", current.output);
+    /// }
+    /// # Ok(()) }
+    /// ```
     fn compare_exchange(expected: Option<T>, new: Option<T>) -> Result<Option<T>, Option<T>> =
         CellOperation::CompareExchange {
             expected: expected.map(Expected::new),
@@ -70,13 +98,13 @@ exchanges!([T: Value] Cell<T> {
 });
 
 impl<T: Value> Reader<Once<T>> {
-    /// The value, once this node knows that it was written, cloned. O(1).
+    /// Returns a clone of the value, or `None` if this node has not received one. O(1).
     #[must_use]
     pub fn read(&self) -> Option<T> {
         self.view().read().cloned()
     }
 
-    /// The same as [`read`](Self::read).
+    /// Returns a clone of the value. This is an alias of [`read`](Self::read).
     #[must_use]
     pub fn get(&self) -> Option<T> {
         self.read()
@@ -88,7 +116,7 @@ impl<T: Value> Reader<Once<T>> {
         !self.is_empty()
     }
 
-    /// Whether it was not written yet, as far as this node knows. O(1).
+    /// Returns whether this node has not received a value yet. O(1).
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.view().is_empty()
@@ -101,6 +129,14 @@ impl<T: Value> Reader<Once<T>> {
     ///
     /// # Cancel safety
     /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::OnceWriter;
+    /// # async fn example(seed: OnceWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
+    /// let value = seed.await_value().await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn await_value(&self) -> Result<T, Stopped> {
         let mut updated = self.when().updated();
         loop {
@@ -113,10 +149,21 @@ impl<T: Value> Reader<Once<T>> {
 }
 
 exchanges!([T: Value] Once<T> {
-    /// Writes the value, if nobody has. `Err` has the value that somebody has written before. O(1).
+    /// Sets the value unless it is already set. If it is, `Err` contains the existing value. O(1).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::OnceWriter;
+    /// # async fn example(seed: OnceWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
+    /// let value = match seed.write(42).await? {
+    ///     Ok(_) => 42,
+    ///     Err(existing) => existing.output,
+    /// };
+    /// # Ok(()) }
+    /// ```
     fn write(value: T) -> Result<(), T> = OnceOperation::Write(AnyValue::new(value));
 
-    /// The same as [`write`](Self::write).
+    /// Sets the value unless it is already set. This is an alias of [`write`](Self::write).
     fn set(value: T) -> Result<(), T> = OnceOperation::Write(AnyValue::new(value));
 });
 
@@ -154,11 +201,11 @@ mod tests {
             runtime.run(once.commit(once.batch())).unwrap();
         }
         drop(once);
-        // Until it has ended.
+        // Run until the collection has closed.
         assert!(runtime.run_without("", pending::<()>()).is_none());
         let once = open();
         let first = runtime.run(once.changes(None).next());
-        assert!(matches!(first, Some(Err(_))), "its state is no snapshot");
+        assert!(matches!(first, Some(Err(_))), "the state should have been restored from a snapshot");
         let mut value = pin!(once.await_value());
         assert!(poll(value.as_mut()).is_pending());
         runtime.run(once.write(7)).unwrap().unwrap();

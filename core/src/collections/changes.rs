@@ -1,4 +1,4 @@
-//! Change after change.
+//! Change streams.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -15,25 +15,27 @@ use super::view::{Seen, View};
 use crate::groups::GroupStatus;
 use crate::task::watched::{Edge, Watched};
 
-/// One change of a collection.
+/// A change of a collection, and the version that includes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Changed<T> {
-    /// The version that has it, and all others up to there.
+    /// The version that includes this change and all earlier changes.
     pub version: Version,
-    /// What has changed.
+    /// The change.
     pub change: T,
 }
 
-/// Changes were missed. The contents in their place are here, and the stream goes on with what comes after them.
+/// The error for a change stream that has missed changes.
+///
+/// The error contains the current contents. The stream continues with the changes that follow them.
 #[derive(Clone)]
 pub struct Lagged<C: Collection> {
-    /// The contents.
+    /// The contents, which include the missed changes.
     pub view: View<C>,
 }
 
 impl<C: Collection> fmt::Display for Lagged<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("changes of the collection were missed; its contents take their place")
+        f.write_str("the change stream lagged; resynchronize from the current contents")
     }
 }
 
@@ -45,18 +47,33 @@ impl<C: Collection> fmt::Debug for Lagged<C> {
 
 impl<C: Collection> std::error::Error for Lagged<C> {}
 
-/// The changes of a collection, in the order in which they were made. See
-/// [`Reader::changes`](super::Reader::changes).
+/// A [`Stream`] of a collection's changes, in the order in which they were applied.
 ///
-/// A [`Stream`], which ends when the collection stops on this node.
-#[must_use = "changes are told only to who asks for them"]
+/// [`Reader::changes`](super::Reader::changes) creates the stream, which ends when the collection
+/// stops on this node.
+///
+/// # Examples
+/// ```no_run
+/// # use smalti::collections::MapWriter;
+/// # async fn example(prices: MapWriter<String, u64>)
+/// # -> Result<(), Box<dyn std::error::Error>> {
+/// let mut changes = prices.changes(prices.version());
+/// while let Some(next) = changes.next().await {
+///     match next {
+///         Ok(changed) => println!("{:?}", changed.change),
+///         Err(lagged) => println!("reloading {} prices", lagged.view.len()),
+///     }
+/// }
+/// # Ok(()) }
+/// ```
+#[must_use = "streams do nothing unless polled"]
 #[doc(alias("watch"))]
 pub struct Changes<C: Collection> {
     follower: Follower,
     collection: PhantomData<fn() -> C>,
 }
 
-/// Follows the changes of a collection whatever its element types are.
+/// A type-erased change stream.
 pub(crate) struct Follower {
     shared: Arc<Shared>,
     shown: Edge<u64>,
@@ -64,26 +81,27 @@ pub(crate) struct Follower {
     place: Place<AnyChange>,
 }
 
-/// How far it was told.
+/// The position of a change stream in the history.
 struct Place<T> {
     since: Option<Version>,
-    /// The generation of the group that it belongs to; `None` as long as nothing was told from the beginning on.
+    /// The generation that the position refers to. `None` if the stream starts at the beginning and
+    /// has not yielded anything yet.
     generation: Option<Generation>,
-    /// The number of the entry to go on with, once it is known.
+    /// The sequence number of the next history entry, once it is known.
     next: Option<u64>,
-    /// What is being told, and how far that has come.
+    /// The entry whose changes are being yielded.
     telling: Option<Telling<T>>,
 }
 
-/// An entry that is being told.
+/// A history entry whose changes are being yielded.
 struct Telling<T> {
     version: Version,
     entry: Arc<Entry<T>>,
-    /// How many of its changes were told.
-    told: usize,
+    /// The number of changes that have been yielded.
+    yielded: usize,
 }
 
-type Told<C> = Result<Changed<<C as Collection>::Change>, Lagged<C>>;
+type ChangeResult<C> = Result<Changed<<C as Collection>::Change>, Lagged<C>>;
 
 impl<C: Collection> Changes<C> {
     pub(super) const fn new(follower: Follower) -> Self {
@@ -93,17 +111,21 @@ impl<C: Collection> Changes<C> {
         }
     }
 
-    /// The next change, or `None` once the collection has stopped on this node. Cancellation safe.
+    /// Waits for the next change. Returns `None` once the collection has stopped on this node.
     ///
     /// # Errors
-    /// [`Lagged`], in the place of changes that are gone; the next call goes on after it.
-    pub async fn next(&mut self) -> Option<Told<C>> {
+    /// Returns [`Lagged`] if changes are no longer available. The next call continues after the
+    /// contents in the error.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub async fn next(&mut self) -> Option<ChangeResult<C>> {
         std::future::poll_fn(|cx| self.poll(cx)).await
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Told<C>>> {
-        let told = std::task::ready!(self.follower.poll(cx));
-        Poll::Ready(told.map(|told| match told {
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<ChangeResult<C>>> {
+        let next = std::task::ready!(self.follower.poll(cx));
+        Poll::Ready(next.map(|next| match next {
             Ok(Changed { version, change }) => Ok(Changed {
                 version,
                 change: C::change(change),
@@ -129,19 +151,20 @@ impl Follower {
         }
     }
 
-    /// The next change, or the contents in the place of changes that are gone; `None` once the
-    /// collection has stopped.
+    /// Polls for the next change. Returns the current contents if changes were missed, and `None`
+    /// once the collection has stopped.
     pub(crate) fn poll(
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Changed<AnyChange>, Seen>>> {
         loop {
-            if let Some(changed) = self.place.told() {
+            if let Some(changed) = self.place.next_change() {
                 return Poll::Ready(Some(Ok(changed)));
             }
-            // Looked at first: what is shown after the end was there before it.
+            // Read the status first, so that changes that precede the stop are not missed.
             let is_over = self.status.watch(cx).0.stopped.is_some();
-            // While commands are applied there is nothing to see: what they change is told when they have been.
+            // The history is unavailable while commands are being applied. This registers a wakeup
+            // for when their changes are published.
             self.shown.watch(cx);
             let place = &mut self.place;
             let advance = self.shared.snapshot.look(|machine, version| {
@@ -158,7 +181,7 @@ impl Follower {
                 }
             });
             match advance {
-                Some(Ok(Advance::Told)) => {}
+                Some(Ok(Advance::Progressed)) => {}
                 Some(Err(seen)) => return Poll::Ready(Some(Err(seen))),
                 _ if is_over => return Poll::Ready(None),
                 _ => return Poll::Pending,
@@ -177,18 +200,18 @@ impl<T: Clone> Place<T> {
         }
     }
 
-    /// All that the history has is known, up to the present version.
+    /// Moves the position to the end of the history, which is at version `now`.
     fn begin_after(&mut self, history: &History<T>, now: Option<Version>) {
         self.since = now;
         self.generation = now.map(|now| now.generation);
         self.next = Some(history.end());
     }
 
-    /// The next change of the entry that is being told.
-    fn told(&mut self) -> Option<Changed<T>> {
+    /// Returns the next change of the current entry.
+    fn next_change(&mut self) -> Option<Changed<T>> {
         let telling = self.telling.as_mut()?;
-        let change = telling.entry.changes.get(telling.told).cloned();
-        telling.told += 1;
+        let change = telling.entry.changes.get(telling.yielded).cloned();
+        telling.yielded += 1;
         let version = telling.version;
         if change.is_none() {
             self.telling = None;
@@ -196,13 +219,13 @@ impl<T: Clone> Place<T> {
         change.map(|change| Changed { version, change })
     }
 
-    /// Takes the next entry, where there is one.
+    /// Moves to the next history entry, if there is one.
     fn advance(&mut self, history: &History<T>, now: Option<Version>) -> Advance {
         let Some(now) = now else {
             return Advance::Level;
         };
-        // Another generation of the group has another history. It need not have begun with another state, so that entries may follow
-        // without a gap; but what their indexes are compared to is not theirs.
+        // A different generation has a different log. If it began with the same state, the history
+        // has no gap, but its indexes are still not comparable with the stream's position.
         if self
             .generation
             .is_some_and(|generation| generation != now.generation)
@@ -221,7 +244,7 @@ impl<T: Clone> Place<T> {
             return Advance::Level;
         };
         self.next = Some(next + 1);
-        // This node may be behind the version that was given.
+        // This node may be behind the requested start version.
         if entry.index > since {
             let version = Version {
                 generation: now.generation,
@@ -231,25 +254,25 @@ impl<T: Clone> Place<T> {
             self.telling = Some(Telling {
                 version,
                 entry: entry.clone(),
-                told: 0,
+                yielded: 0,
             });
         }
-        Advance::Told
+        Advance::Progressed
     }
 }
 
-/// What there is to tell next.
+/// The result of advancing a change stream.
 enum Advance {
-    /// Changes, or nothing that is asked for: there may be more.
-    Told,
-    /// Nothing yet.
+    /// An entry was selected or skipped, and more may follow.
+    Progressed,
+    /// There are no further entries yet.
     Level,
-    /// Something that is not known any more.
+    /// The next changes are no longer available.
     Lagged,
 }
 
 impl<C: Collection> Stream for Changes<C> {
-    type Item = Told<C>;
+    type Item = ChangeResult<C>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.poll(cx)
@@ -277,13 +300,13 @@ mod tests {
         })
     }
 
-    /// All that is told now; the last says where there are no more.
+    /// Returns all available changes, with `"lagged"` for each gap.
     fn tell(place: &mut Place<u64>, history: &History<u64>, now: Option<Version>) -> Vec<String> {
         let mut all = Vec::new();
         loop {
-            all.extend(std::iter::from_fn(|| place.told()).map(|it| it.change.to_string()));
+            all.extend(std::iter::from_fn(|| place.next_change()).map(|it| it.change.to_string()));
             match place.advance(history, now) {
-                Advance::Told => {}
+                Advance::Progressed => {}
                 Advance::Level => return all,
                 Advance::Lagged => {
                     place.begin_after(history, now);
@@ -295,8 +318,8 @@ mod tests {
 
     #[test]
     fn what_comes_in_another_generation_is_not_measured_by_the_indexes_of_the_former() {
-        // A snapshot without commands has come at 5, in a generation that was discarded before there were any. The next one began
-        // with the same empty state.
+        // A snapshot without commands arrives at index 5, in a generation that is discarded before
+        // it has any. The next generation begins with the same empty state.
         let mut history = History::new();
         history.restart();
         history.begin(Index(5));
@@ -319,7 +342,7 @@ mod tests {
             Vec::<String>::new()
         );
         assert_eq!(tell(&mut level, &history, version(1, 3)), ["30"]);
-        // What was at 4 and 5 is lost, and others are there.
+        // The entries at indexes 4 and 5 are lost and replaced by those of a new generation.
         history.push(Index(5), 1, vec![50]);
         for place in [&mut ahead, &mut level] {
             assert_eq!(tell(place, &history, version(2, 5)), ["lagged"]);

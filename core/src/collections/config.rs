@@ -1,4 +1,4 @@
-//! How a node keeps a collection.
+//! The configuration of a collection.
 
 use smalti_base::id::{Digest, GroupId, StoreId};
 use smalti_base::time::Duration;
@@ -9,13 +9,19 @@ use super::{Cell, Collection, Map, Once, PriorityQueue, Set};
 use crate::groups::{COMMAND_TIMEOUT, GroupCredentials, Storage};
 use crate::tickets::{TicketValidator, Validators};
 
-/// How this node keeps a collection. Nodes may differ, and each may be restarted with other settings while the others go on, but for
-/// these: all must give the same secrets, or the verifier in place of the write secret, else they have different collections; and
-/// the same storage, else a node is refused and says so.
+/// The configuration of a collection on one node.
 ///
+/// Most settings may differ between nodes, and can be changed with a rolling restart. Two must
+/// match:
+///
+/// - Nodes with different secrets open different collections. The verifier can stand in for the
+///   write secret.
+/// - A node with a different storage setting is rejected, and reports the mismatch.
+///
+/// # Examples
 /// ```
-/// use smalti_core::collections::CollectionConfig;
-/// use smalti_core::groups::Storage;
+/// use smalti::collections::CollectionConfig;
+/// use smalti::groups::Storage;
 ///
 /// let config = CollectionConfig::default().with_storage(Storage::Durable);
 /// ```
@@ -75,15 +81,31 @@ impl CollectionConfig {
     /// Sets the maximum number of writers that vote. Writes require a majority of the voters, and
     /// the oldest writers are preferred. The default is [`max_voters`](Config::max_voters) of the
     /// consensus settings, which is 5.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::collections::CollectionConfig;
+    ///
+    /// let config = CollectionConfig::default().with_voters(3);
+    /// ```
     #[must_use]
     pub const fn with_voters(mut self, voters: u32) -> Self {
         self.voters = Some(voters);
         self
     }
 
-    /// This node writes, and is never one of those that decide together what is written. For workers that come and go: however
-    /// many of them stop at once, the others go on. It takes another node that votes. Of this node alone; the others may differ.
-    /// Default: it may vote, after those that have been there for longer.
+    /// Lets this node write without ever becoming a voter.
+    ///
+    /// Use this for short-lived workers, because any number of them can stop without affecting the
+    /// quorum. At least one other node must vote. The setting applies only to this node. By
+    /// default, a writer may vote, and older writers are preferred.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::collections::CollectionConfig;
+    ///
+    /// let worker = CollectionConfig::default().without_vote();
+    /// ```
     #[must_use]
     pub const fn without_vote(mut self) -> Self {
         self.votes = false;
@@ -97,12 +119,13 @@ impl CollectionConfig {
     /// The default is [`recover_after`](Config::recover_after) of the consensus settings, which
     /// disables automatic recovery.
     ///
+    /// # Examples
     /// ```
     /// use std::time::Duration;
     ///
-    /// use smalti_core::collections::CollectionConfig;
+    /// use smalti::collections::CollectionConfig;
     ///
-    /// // A cache: old data is better than none.
+    /// // For a cache, stale data is better than no data.
     /// let config = CollectionConfig::default().with_recover_after(Duration::from_secs(60));
     /// ```
     #[must_use]
@@ -111,83 +134,110 @@ impl CollectionConfig {
         self
     }
 
-    /// Where the collection is kept. Default: in memory.
+    /// Sets whether the collection is stored in memory or on disk. The default is in memory.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::collections::CollectionConfig;
+    /// use smalti::groups::Storage;
+    ///
+    /// let config = CollectionConfig::default().with_storage(Storage::Durable);
+    /// ```
     #[must_use]
     pub fn with_storage(mut self, storage: Storage) -> Self {
         self.storage = storage;
         self
     }
 
-    /// How long this node tries to have a write committed before it gives it up. Default: 30 s.
+    /// Sets the timeout for committing a write, including retries. The default is 30 s.
     #[must_use]
     pub fn with_command_timeout(mut self, timeout: Duration) -> Self {
         self.command_timeout = timeout;
         self
     }
 
-    /// Lets only those open the collection who know this secret. Default: whoever is in the network. An id is no secret: members tell it to all nodes that ask.
+    /// Restricts the collection to nodes that know this secret.
+    ///
+    /// By default, every node in the network can open the collection. The id is not a secret,
+    /// because members reveal it to any node that requests it.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::GroupKey;
+    /// use smalti::collections::CollectionConfig;
+    ///
+    /// fn payroll(secret: &str) -> CollectionConfig {
+    ///     CollectionConfig::default().with_secret(GroupKey::from_secret(secret))
+    /// }
+    /// ```
     #[must_use]
     pub fn with_secret(mut self, secret: GroupKey) -> Self {
         self.secret = Some(secret);
         self
     }
 
-    /// Lets only those write to the collection who know this secret, as this node does. The others can open it to read it, with
-    /// the [verifier](Self::with_write_verifier) of the secret in its place; members refuse everything of them that would change
-    /// anything. Default: whoever can open the collection may write to it.
+    /// Restricts writes to nodes that know this secret, and lets this node write.
     ///
+    /// Other nodes can open the collection for reading with the secret's
+    /// [verifier](Self::with_write_verifier). Members reject all their modifications. By default,
+    /// every node that can open the collection can write to it.
+    ///
+    /// A reader that also knows the secret helps other nodes catch up. No node accepts data from a
+    /// reader that does not, so the writers then have to serve all readers.
+    ///
+    /// If all writers of an in-memory collection have stopped, the next writer restores the
+    /// contents from the readers. The readers are not trusted, because the writers have certified
+    /// the contents with the secret. However, writes are lost if every reachable reader withholds
+    /// them or has not received them. All contents are lost if no reader is reachable when the
+    /// writer starts.
+    ///
+    /// # Examples
     /// ```
-    /// use smalti_core::collections::{CollectionConfig, Map, OpenError};
-    /// use smalti_core::groups::{WriteKey, WriteVerifier};
-    /// use smalti_core::Network;
-    /// use smalti_core::id::StoreId;
-    /// use smalti_core::unique_id;
+    /// use smalti::Network;
+    /// use smalti::collections::{CollectionConfig, Map, OpenError};
+    /// use smalti::groups::{WriteKey, WriteVerifier};
     ///
-    /// const PRICES: StoreId = unique_id!("prices");
     /// type Prices = Map<String, u64>;
     ///
-    /// async fn in_the_shop(network: &Network, secret: WriteKey) -> Result<(), OpenError> {
-    ///     println!("customers need this: {}", secret.verifier());
+    /// async fn shop(network: &Network, secret: WriteKey) -> Result<(), OpenError> {
+    ///     println!("verifier for customers: {}", secret.verifier());
     ///     let config = CollectionConfig::default().with_write_secret(secret);
-    ///     let builder = Prices::builder(network, PRICES).with_config(config);
+    ///     let builder = Prices::builder(network, "prices").with_config(config);
     ///     let prices = builder.online_writer().await?;
     ///     Ok(())
     /// }
     ///
-    /// async fn at_a_customer(network: &Network, verifier: WriteVerifier) -> Result<(), OpenError> {
+    /// async fn customer(network: &Network, verifier: WriteVerifier) -> Result<(), OpenError> {
     ///     let config = CollectionConfig::default().with_write_verifier(verifier);
-    ///     let builder = Prices::builder(network, PRICES).with_config(config.clone());
+    ///     let builder = Prices::builder(network, "prices").with_config(config.clone());
     ///     let prices = builder.online_reader().await?;
     ///     println!("bread costs {:?}", prices.get("bread"));
-    ///     let refused = Prices::builder(network, PRICES).with_config(config).writer().await;
-    ///     assert!(matches!(refused, Err(OpenError::ReadOnly)));
+    ///     let writer = Prices::builder(network, "prices").with_config(config).writer().await;
+    ///     assert!(matches!(writer, Err(OpenError::ReadOnly)));
     ///     Ok(())
     /// }
     /// ```
-    ///
-    /// A reader that knows the secret as well helps others to catch up; of one that does not nobody takes anything, so that the
-    /// writers have to serve all readers.
-    ///
-    /// Where all writers of a collection in memory are gone, the next one gets back what readers have kept. It does not trust them: the
-    /// writers have certified the contents with the secret. But it cannot know of writes that every reader it finds withholds, or has
-    /// not heard of: those are lost. So are the contents where no reader can be reached when it comes.
     #[must_use]
     pub fn with_write_secret(mut self, secret: WriteKey) -> Self {
         self.write_secret = Some(secret);
         self
     }
 
-    /// Opens a collection to which only those write who know the [secret](Self::with_write_secret) of this verifier. Without it
-    /// this node can only read: to open a writer fails by [`OpenError::ReadOnly`](super::OpenError::ReadOnly). Default: whoever
-    /// can open the collection may write to it.
+    /// Sets the verifier of the collection's [write secret](Self::with_write_secret).
+    ///
+    /// Without the secret itself, this node can only read, and opening a writer fails with
+    /// [`OpenError::ReadOnly`](super::OpenError::ReadOnly). By default, every node that can open
+    /// the collection can write to it.
     #[must_use]
     pub fn with_write_verifier(mut self, verifier: WriteVerifier) -> Self {
         self.write_verifier = Some(verifier);
         self
     }
 
-    /// Lets only those nodes open the collection that have a [ticket](crate::tickets) which `validator` takes, as by
-    /// [`GroupBuilder::require_ticket`](crate::groups::GroupBuilder::require_ticket). Default: no ticket is asked for.
+    /// Restricts the collection to nodes with a [ticket](crate::tickets) that `validator` accepts.
+    ///
+    /// By default, no ticket is required. See
+    /// [`GroupBuilder::require_ticket`](crate::groups::GroupBuilder::require_ticket) for details.
     #[must_use]
     pub fn require_ticket(mut self, validator: impl TicketValidator) -> Self {
         self.validators.push(validator);
@@ -201,7 +251,6 @@ impl CollectionConfig {
     ///
     /// # Examples
     /// ```
-    /// # use smalti_core as smalti;
     /// use smalti::collections::CollectionConfig;
     /// use smalti::groups::{Backup, OperationError};
     /// use smalti::{GroupId, Network, PeerId};
@@ -239,11 +288,11 @@ impl CollectionConfig {
         config
     }
 
-    /// The key of the group of the collection `id` of this kind.
+    /// Derives the group key of the collection with this kind and id.
     pub(super) fn key(&self, kind: &str, id: StoreId) -> GroupKey {
         let mut parts = vec![kind.as_bytes(), id.as_bytes()];
         parts.extend(self.secret.as_ref().map(|secret| &secret.as_bytes()[..]));
-        // A digest of a secret is as good a secret. Without one the key is for everybody to know, like the id.
+        // The digest is as secret as its input. Without a secret, the key is public, like the id.
         let digest = Digest::of("key of a collection 1", &parts);
         GroupKey::from_bytes(*digest.as_bytes())
     }
@@ -292,10 +341,10 @@ mod tests {
                 .is_none()
         );
         let cell = writer(&writing).unwrap();
-        assert_eq!(network.groups().joined(), joined, "it is the same group");
+        assert_eq!(network.groups().joined(), joined, "the verifier and the secret should select the same group");
         runtime.run(cell.write(5)).unwrap();
         let without = writer(&open).unwrap();
-        assert_eq!(network.groups().joined().len(), 2, "it is another");
+        assert_eq!(network.groups().joined().len(), 2, "a collection without a write secret should be a different group");
         drop((cell, without));
 
         let other = WriteKey::from_bytes([2; 32]).verifier();

@@ -13,15 +13,15 @@ use super::handle::{Reader, Writer};
 use crate::Network;
 use crate::streams::{Consumer, ConsumerBuilder, Producer, ProducerBuilder};
 
-/// A collection under the name of a type. [`collection!`](crate::collection) makes these.
+/// A type that names a collection. Use [`collection!`](crate::collection) to implement this trait.
 pub trait CollectionDef {
-    /// What it is.
+    /// The kind and element types of the collection.
     type Collection: Collection;
 
-    /// Its id.
+    /// The id of the collection.
     const ID: StoreId;
 
-    /// How it is kept: the same for all who open it. Default: [`CollectionConfig::default`].
+    /// Returns the configuration that all nodes use. The default is [`CollectionConfig::default`].
     fn config() -> CollectionConfig {
         CollectionConfig::default()
     }
@@ -33,18 +33,27 @@ fn builder<D: CollectionDef + ?Sized>(network: &Network) -> CollectionBuilder<'_
 
 /// A declared collection that can be read.
 pub trait CollectionReader: CollectionDef {
-    /// Opens the collection to read it. Its members find each other in the background.
+    /// Opens the collection for reading, without waiting for other nodes.
     ///
     /// # Errors
-    /// [`OpenError`], for example where this node has it open already.
+    /// Fails if this node already has the collection open, if the configuration is invalid, or if
+    /// the stored data cannot be loaded.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the collection can be opened again immediately.
     fn reader(network: &Network) -> impl Future<Output = Result<ReaderOf<Self>, OpenError>> + Send {
         builder::<Self>(network).reader()
     }
 
-    /// Opens the collection to read it, and waits until this node has caught up, which takes a writer.
+    /// Opens the collection for reading, and waits until this node has caught up. This requires a
+    /// running writer.
     ///
     /// # Errors
-    /// [`OpenError`], for example where the collection has other keys.
+    /// Fails under the same conditions as [`reader`](Self::reader), and if the collection has
+    /// incompatible element types or stops before this node has caught up.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the collection can be opened again immediately.
     fn online_reader(
         network: &Network,
     ) -> impl Future<Output = Result<ReaderOf<Self>, OpenError>> + Send {
@@ -54,18 +63,26 @@ pub trait CollectionReader: CollectionDef {
 
 /// A declared collection that can be read and written.
 pub trait CollectionWriter: CollectionDef {
-    /// Opens the collection to read and write it. Its members find each other in the background.
+    /// Opens the collection for reading and writing, without waiting for other nodes.
     ///
     /// # Errors
-    /// [`OpenError`], for example where this node has it open already.
+    /// Fails if this node already has the collection open, if the configuration is invalid or
+    /// permits only reading, or if the stored data cannot be loaded.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the collection can be opened again immediately.
     fn writer(network: &Network) -> impl Future<Output = Result<WriterOf<Self>, OpenError>> + Send {
         builder::<Self>(network).writer()
     }
 
-    /// Opens the collection to read and write it, and waits until this node has caught up.
+    /// Opens the collection for reading and writing, and waits until this node has caught up.
     ///
     /// # Errors
-    /// [`OpenError`], for example where the collection has other keys.
+    /// Fails under the same conditions as [`writer`](Self::writer), and if the collection has
+    /// incompatible element types or stops before this node has caught up.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the collection can be opened again immediately.
     fn online_writer(
         network: &Network,
     ) -> impl Future<Output = Result<WriterOf<Self>, OpenError>> + Send {
@@ -79,12 +96,12 @@ pub type ReaderOf<D> = Reader<<D as CollectionDef>::Collection>;
 /// The writer of a declared collection.
 pub type WriterOf<D> = Writer<<D as CollectionDef>::Collection>;
 
-/// A stream under the name of a type. [`stream!`](crate::stream) makes these.
+/// A type that names a stream. Use [`stream!`](crate::stream) to implement this trait.
 pub trait StreamDef {
-    /// What travels in it.
+    /// The message type of the stream.
     type Datum: Datum;
 
-    /// Its id.
+    /// The id of the stream.
     const ID: StreamId;
 
     /// Applies the declared options to a producer. By default there are none.
@@ -100,7 +117,7 @@ pub trait StreamDef {
 
 /// A declared stream that can be produced.
 pub trait StreamProducer: StreamDef {
-    /// Prepares to produce it.
+    /// Returns a producer builder with the declared id and options.
     fn producer(network: &Network) -> ProducerBuilder<Self::Datum> {
         Self::configure_producer(network.streams().producer().with_stream_id(Self::ID))
     }
@@ -108,7 +125,7 @@ pub trait StreamProducer: StreamDef {
 
 /// A declared stream that can be consumed.
 pub trait StreamConsumer: StreamDef {
-    /// Prepares to consume it.
+    /// Returns a consumer builder with the declared id and options.
     fn consumer(network: &Network) -> ConsumerBuilder<Self::Datum> {
         Self::configure_consumer(network.streams().consumer().with_stream_id(Self::ID))
     }
@@ -140,12 +157,12 @@ pub type ConsumerOf<D> = Consumer<<D as StreamDef>::Datum>;
 ///
 /// # Examples
 /// ```
-/// use smalti_core::collections::{self, OpenError};
-/// use smalti_core::declare::{CollectionReader, ReaderOf, CollectionWriter, WriterOf};
-/// use smalti_core::{GroupKey, Network, collection};
+/// use smalti::collections::{self, OpenError};
+/// use smalti::declare::{CollectionReader, ReaderOf, CollectionWriter, WriterOf};
+/// use smalti::{GroupKey, Network, collection};
 ///
 /// collection! {
-///     /// What things cost, in cents.
+///     /// The prices of products, in cents.
 ///     pub Prices = collections::Map<String, u64>, "shop.prices", durable, voters: 3;
 /// }
 /// collection!(pub reader Visitors = collections::Set<String>, "shop.visitors");
@@ -237,9 +254,9 @@ macro_rules! collection {
 /// # Examples
 /// ```
 /// use serde::{Deserialize, Serialize};
-/// use smalti_core::declare::{ConsumerOf, ProducerOf, StreamConsumer, StreamProducer};
-/// use smalti_core::streams::ConsumerError;
-/// use smalti_core::{Network, stream};
+/// use smalti::declare::{ConsumerOf, ProducerOf, StreamConsumer, StreamProducer};
+/// use smalti::streams::ConsumerError;
+/// use smalti::{Network, stream};
 ///
 /// #[derive(Serialize, Deserialize)]
 /// pub struct Order {

@@ -1,4 +1,4 @@
-//! What can go wrong with a collection.
+//! The error types of collections.
 
 use std::fmt;
 
@@ -7,54 +7,74 @@ use smalti_collections::{OutOfBounds, RESULTS_LEN_MAX, SchemaConflict};
 use crate::collections::kinds::Batch;
 use crate::groups::{CommandError, JoinError, Stopped};
 
-/// A collection cannot be opened, or does not come online.
+/// An error from opening a collection or waiting for it to come online.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// This node's types do not go with the collection's: the keys differ, or there are values that they cannot read. The node takes no part in it any
-    /// more.
+    /// The local types are incompatible with the collection: the key types differ, or a stored
+    /// value cannot be decoded. The node stops participating in the collection.
     #[error(transparent)]
     Schema(#[from] SchemaConflict),
-    /// It was to be opened to write, and this node knows the verifier of its write secret alone.
+    /// A writer was requested, but this node has only the verifier of the write secret.
     #[error(
-        "this node may only read the collection: open a reader, or give the write secret by CollectionConfig::with_write_secret"
+        "the collection is read-only on this node; open a reader, or set the write secret with \
+         CollectionConfig::with_write_secret"
     )]
     ReadOnly,
-    /// Its group cannot be joined.
+    /// The collection's group cannot be joined.
     #[error(transparent)]
     Join(#[from] JoinError),
-    /// It has stopped on this node.
-    #[error("the collection does not come online: {0}")]
+    /// The collection has stopped on this node.
+    #[error("the collection failed to come online: {0}")]
     Stopped(Stopped),
 }
 
-/// What became of a write that was not made, or of which that is not known. Where it is certain that it was not made, it
-/// is given back as a batch.
+/// An error from a write that was rejected or whose outcome is unknown.
+///
+/// [`is_rejected`](Self::is_rejected) distinguishes the two cases, and
+/// [`into_batch`](Self::into_batch) returns a write that can safely be retried.
+///
+/// # Examples
+/// ```no_run
+/// # use smalti::collections::MapWriter;
+/// # async fn example(prices: MapWriter<String, u64>)
+/// # -> Result<(), Box<dyn std::error::Error>> {
+/// if let Err(error) = prices.insert("bread".to_owned(), 310).await {
+///     match error.into_batch() {
+///         Some(batch) => drop(prices.commit(batch).await?),
+///         None => println!("the write cannot be retried safely"),
+///     }
+/// }
+/// # Ok(()) }
+/// ```
 #[non_exhaustive]
 pub enum WriteError<C> {
-    /// The group did not apply it, or cannot tell. See [`CommandError`] for what is certain.
+    /// The group did not apply the write, or the outcome is unknown. See [`CommandError`].
     Command(Box<CommandError<Batch<C>>>),
-    /// There is no such place. Nothing was changed, on any member.
+    /// An index is out of bounds. Nothing was changed on any member.
     OutOfBounds(OutOfBounds),
-    /// This node's types do not go with the collection's. Nothing was changed.
+    /// The local types are incompatible with the collection. Nothing was changed.
     Schema(SchemaConflict),
-    /// The keys or priorities cannot be ordered: their `Ord` panics, or one is not equal to itself. Nothing was changed, on any member.
+    /// The keys or priorities cannot be ordered, because their `Ord` implementation panics or a key
+    /// does not equal itself. Nothing was changed on any member.
     Unordered,
-    /// The values are of a type that is new to the collection, which has values of so many types already that there is no room for another.
-    /// Nothing was changed.
+    /// The value type is new to the collection, which already stores values of the maximum number
+    /// of types. Nothing was changed.
     TooManySchemas,
-    /// What the operations of the batch give is longer than 8 MiB together, when encoded. Nothing was changed, on any member.
+    /// The encoded results of the batch exceed 8 MiB in total. Nothing was changed on any member.
     ResultsTooLong,
-    /// A [condition](Batch::require) of the batch does not hold. Nothing was changed, on any member.
+    /// A [condition](Batch::require) of the batch does not hold. Nothing was changed on any member.
     ConditionFailed {
-        /// Which operation of the batch the condition is; 0 is the first.
+        /// The zero-based index of the condition among the operations of the batch.
         operation: u32,
     },
 }
 
 impl<C> WriteError<C> {
-    /// The write, to be [committed](super::Writer::commit) again, where it is certain that it was not made and
-    /// never will be, and that it can succeed another time.
+    /// Returns the write as a batch that can be [committed](super::Writer::commit) again.
+    ///
+    /// Returns `None` if the write may have been applied, may still be applied, or cannot succeed
+    /// on a retry.
     #[must_use]
     pub fn into_batch(self) -> Option<Batch<C>> {
         match self {
@@ -63,8 +83,10 @@ impl<C> WriteError<C> {
         }
     }
 
-    /// Whether it is certain that the write was not made and never will be, not even in a generation of the group that was
-    /// given up, but for one that [forked](CommandError::is_rejected).
+    /// Returns whether the write has certainly not been applied and never will be.
+    ///
+    /// This guarantee extends to discarded generations of the group, except for a generation that
+    /// [forked](CommandError::is_rejected).
     #[must_use]
     pub fn is_rejected(&self) -> bool {
         match self {
@@ -75,7 +97,7 @@ impl<C> WriteError<C> {
 }
 
 impl WriteError<()> {
-    /// The same error of a collection whose operations these were.
+    /// Converts a type-erased error into the error of the collection `C`.
     pub(super) fn typed<C>(self) -> WriteError<C> {
         match self {
             Self::Command(error) => error.map(|batch| Batch::of(batch.operations)).into(),
@@ -102,24 +124,28 @@ impl<C> fmt::Display for WriteError<C> {
             Self::OutOfBounds(error) => error.fmt(f),
             Self::Schema(error) => error.fmt(f),
             Self::Unordered => f.write_str(
-                "the keys or priorities cannot be ordered: `Ord` of their type panics, or says that one is not equal to itself; nothing was changed",
+                "the keys or priorities cannot be ordered: their `Ord` implementation panics, or \
+                 one does not equal itself; nothing was changed",
             ),
             Self::TooManySchemas => f.write_str(
-                "the collection has values of too many versions of its type already; write the oldest ones anew",
+                "the collection stores values of too many versions of its value type; rewrite \
+                 the oldest values",
             ),
             Self::ResultsTooLong => write!(
                 f,
-                "the operations of the batch give more than {RESULTS_LEN_MAX} bytes together; nothing was changed: split it"
+                "the results of the batch exceed the maximum of {RESULTS_LEN_MAX} bytes; nothing \
+                 was changed, so split it into smaller batches"
             ),
             Self::ConditionFailed { operation } => write!(
                 f,
-                "operation {operation} of the batch is a condition that does not hold; nothing was changed: read again, and decide anew"
+                "the condition at index {operation} of the batch does not hold; nothing was \
+                 changed, so read the current values and retry"
             ),
         }
     }
 }
 
-// Elements need not be printable for their errors to be.
+// Implemented manually so that the element types are not required to implement `Debug`.
 impl<C> fmt::Debug for WriteError<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -163,7 +189,7 @@ mod tests {
         ));
         assert_eq!(error.into_batch().map(|batch| batch.len()), Some(1));
         assert!(map.is_empty());
-        // As many as fit.
+        // Seven values fit into one command.
         let extended = runtime.run(map.extend((0..7).map(|key| (key, text.clone()))));
         assert_eq!(extended.unwrap().output, 7);
     }

@@ -49,7 +49,7 @@ impl CollectionKind {
     }
 }
 
-/// A collection of this node. It does not keep the collection open.
+/// A collection of this node that remote readers can access. Does not keep the collection open.
 pub(crate) struct Export {
     pub(crate) kind: CollectionKind,
     pub(crate) status: Arc<Watched<GroupStatus>>,

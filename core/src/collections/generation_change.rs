@@ -1,4 +1,4 @@
-//! How a node has come from one generation of a collection to another, and what was discarded.
+//! Reports of generation changes and the contents that they discarded.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -10,34 +10,34 @@ use super::member::State;
 use crate::groups;
 use crate::groups::Snapshot as _;
 
-/// This node has come from one generation of a collection to another, in which something acknowledged may be missing.
+/// A switch of this node to a new generation of a collection, which may lack acknowledged writes.
 ///
-/// See [`Reader::take_generation_changes`](super::Reader::take_generation_changes).
+/// See [`Reader::take_generation_changes`](super::Reader::take_generation_changes) for an example.
 pub struct GenerationChange<C: Collection> {
-    /// The number of the change. The first since the collection was opened on this node is 1.
+    /// The sequence number of the change, starting at 1 when the collection is opened on this node.
     pub number: u64,
-    /// The generation that has ended, and how far this node had come in it.
+    /// The last version that this node reached in the previous generation.
     pub from: Version,
-    /// The generation that goes on.
+    /// The new generation.
     pub into: Generation,
-    /// Why it has changed.
+    /// The cause of the change.
     pub cause: GenerationChangeCause,
     change: groups::GenerationChange,
     collection: PhantomData<fn() -> C>,
 }
 
-/// Why a collection goes on in another generation.
+/// The reason why a collection switched to a new generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum GenerationChangeCause {
-    /// Split brain: the collection existed twice. When both sides met, that with more writes went on, and the writes of this
-    /// node's side were discarded.
+    /// The collection existed on both sides of a split brain. When the sides met, the side with
+    /// more writes continued, and the writes of this node's side were discarded.
     SplitBrain,
-    /// The collection had lost its quorum, and was recovered from what was left.
+    /// The collection lost quorum and was recovered from the surviving state.
     LostQuorum {
-        /// It was proved that the missing writers never come back as what they were. Else an operator has called
-        /// [`recover`](super::Writer::recover), or
-        /// [`recover_after`](super::CollectionConfig::with_recover_after) has passed.
+        /// Whether the missing writers were proved to have lost their state permanently. Otherwise,
+        /// an operator called [`recover`](super::Writer::recover) or the
+        /// [`recover_after`](super::CollectionConfig::with_recover_after) timeout elapsed.
         is_proved: bool,
     },
 }
@@ -64,11 +64,13 @@ impl<C: Collection> GenerationChange<C> {
         }
     }
 
-    /// The contents that this node had in the generation that has ended. `None` where all of them are part of what goes on.
-    /// [`reapply`](super::Writer#method.reapply) writes them again where they are missing. O(n log n).
+    /// Returns the contents that this node had in the previous generation, or `None` if the new
+    /// generation includes all of them. O(n log n).
+    ///
+    /// [`reapply`](super::Writer#method.reapply) writes the missing entries to the new generation.
     ///
     /// # Errors
-    /// Where they cannot be read, by this node's types at least.
+    /// Fails if the contents are malformed or the local types cannot decode them.
     pub fn discarded(&self) -> Result<Option<C>, RestoreError> {
         let state: Option<State> = match &self.change {
             groups::GenerationChange::Discarded(discarded) => Some(discarded.state()?),

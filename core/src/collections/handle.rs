@@ -1,4 +1,4 @@
-//! Readers and writers.
+//! The reader and writer handles.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -25,42 +25,69 @@ use crate::groups::{
 };
 use crate::task::events::Events;
 
-/// What a write gives: the version that it made, and what the operation gave.
+/// The result of a write: the resulting version and the output of the operation.
 pub type Written<C, R> = Result<Executed<R>, WriteError<C>>;
 
-/// The result of a conditional write: `Ok` inside where it was made, `Err` with what was there where not. Both have the version at which
-/// that was decided.
+/// The result of a conditional write.
+///
+/// The inner result is `Ok` if the write was applied, and otherwise `Err` with the current value.
+/// Both contain the version at which the condition was evaluated.
 pub type Exchanged<C, R, F> = Result<Result<Executed<R>, Executed<F>>, WriteError<C>>;
 
-/// A collection on this node, to be read.
+/// A read-only handle to this node's replica of a collection.
 ///
-/// A reader has all of the collection and follows every write, but has no vote: readers cost writers nothing but their
-/// bandwidth. Reads see what this node has applied, at once and without asking anybody; [`strong`](Self::strong) sees all
-/// that was acknowledged anywhere.
+/// A reader has a full copy of the collection and receives every write. A reader does not vote, so
+/// it costs the writers only bandwidth. Reads use the local replica and may be stale.
+/// [`strong`](Self::strong) provides linearizable reads.
 ///
-/// A clone is the same reader. When the last clone is dropped the node leaves the collection.
-/// The collection can be opened again immediately, which waits until the node has left.
+/// Clones share the replica. The node leaves the collection when the last clone is dropped. The
+/// collection can be opened again immediately, which waits until the node has left.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::collections::Map;
+///
+/// let prices = Map::<String, u64>::reader(&network, "prices").await?;
+/// prices.online().await?;
+/// println!("bread costs {:?}", prices.get("bread"));
+/// # Ok(()) }
+/// ```
 pub struct Reader<C: Collection> {
     opened: Arc<Opened>,
     collection: PhantomData<fn() -> C>,
 }
 
-/// A collection on this node, to be read and written. Reads are those of the [`Reader`] inside.
+/// A read-write handle to a collection. A writer dereferences to a [`Reader`] for reads.
 ///
-/// Writers vote: a majority of them, of five at most, must be up for anything to be written. Writes
-/// of one handle are made in the order that [`Group::execute`](crate::Group::execute) keeps, each
-/// exactly once, or fail by a [`WriteError`] that says whether it can have been made. Only where other versions of the element types have just come into the collection may
-/// a write be made after one that was begun later. A write that
-/// has returned is committed, and seen by reads on this node.
+/// Writers vote, and writes require a majority of the voters (at most five by default). Each write
+/// is applied exactly once, or fails with a [`WriteError`] that reports whether it may have been
+/// applied. A write that has returned is committed and visible to reads on this node.
 ///
-/// Each write is one entry for the group to agree on, so one of many elements is far cheaper than many of one; several
-/// operations go into one [`Batch`]. Writes that wait at the same time share what can be shared.
+/// The writes of one handle are applied in the order that [`Group::execute`](crate::Group::execute)
+/// guarantees. The only exception is just after a new version of the element types has been
+/// introduced, when a write may be applied after one that started later.
+///
+/// Each write is one Raft log entry, so one write with many elements is much cheaper than many
+/// writes with one element. Use a [`Batch`] to combine different operations. Concurrent writes
+/// share replication work where possible.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::collections::Map;
+///
+/// let prices = Map::<String, u64>::writer(&network, "prices").await?;
+/// prices.insert("bread".to_owned(), 310).await?;
+/// assert_eq!(prices.get("bread"), Some(310));
+/// # Ok(()) }
+/// ```
 pub struct Writer<C: Collection> {
     reader: Reader<C>,
 }
 
 impl<C: Collection> Reader<C> {
-    /// A reader of a collection that was opened as this one.
+    /// Creates a reader. `opened` must have been opened as a `C`.
     pub(super) const fn new(opened: Arc<Opened>) -> Self {
         Self {
             opened,
@@ -68,103 +95,175 @@ impl<C: Collection> Reader<C> {
         }
     }
 
-    /// The collection's id.
+    /// Returns the id of the collection.
     #[must_use]
     pub fn id(&self) -> StoreId {
         self.opened.id
     }
 
-    /// The contents as this node has them now, which are never older than what [`strong`](Self::strong) has given here
-    /// before. O(1), beside waiting until writes that are being applied on this node have
-    /// been, where nobody has looked since those before them.
+    /// Returns a snapshot of the local replica.
+    ///
+    /// The snapshot is never older than an earlier result of [`strong`](Self::strong) on this node.
+    /// This method is O(1), but blocks while this node is applying writes if no view has been
+    /// created since the preceding writes.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// // Both reads see the same version.
+    /// let view = prices.view();
+    /// let total = view.get("bread").unwrap_or(&0) + view.get("milk").unwrap_or(&0);
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn view(&self) -> View<C> {
         View::of(self.opened.view())
     }
 
-    /// The version of the contents that this node has now. O(1).
+    /// Returns the version of the local replica, or `None` if it has no writes yet. O(1).
     #[must_use]
     pub fn version(&self) -> Option<Version> {
         self.opened.version()
     }
 
-    /// The contents with all that was acknowledged anywhere before this began (linearizable). O(1) beside one round
-    /// trip at the leader, two elsewhere. Cancellation safe.
+    /// Performs a linearizable read, and returns a snapshot that includes every write that was
+    /// acknowledged on any node before the call.
+    ///
+    /// The read takes one round trip on the leader and two on other nodes, regardless of the size
+    /// of the collection.
     ///
     /// # Errors
-    /// [`QueryError`], where no majority of the writers can be reached in time.
+    /// Fails if a majority of the voters is not reachable before the timeout, or if the collection
+    /// has stopped on this node.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// let view = prices.strong().await?;
+    /// println!("bread costs {:?}", view.get("bread"));
+    /// # Ok(()) }
+    /// ```
     pub async fn strong(&self) -> Result<View<C>, QueryError> {
         self.opened.strong().await.map(View::of)
     }
 
-    /// Conditions to wait for.
+    /// Returns a factory for conditions on the collection.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// prices.when().online().await?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn when(&self) -> When<C> {
         When::new(&self.opened)
     }
 
-    /// Waits until this node has caught up with the collection: until reads see all that was acknowledged anywhere before
-    /// this began. Takes a majority of the writers, and two round trips beside what there is to catch up with.
-    /// Cancellation safe.
+    /// Waits until local reads see every write that was acknowledged on any node before the call.
+    ///
+    /// This requires a majority of the voters, and takes two round trips plus the time to catch up.
     ///
     /// # Errors
-    /// Where that will never be: this node's types do not go with the collection's, or it has stopped on this node.
+    /// Fails if the local types are incompatible with the collection, or if the collection has
+    /// stopped on this node.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// let reader = prices.reader();
+    /// reader.online().await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn online(&self) -> Result<(), OpenError> {
         self.opened.online().await
     }
 
-    /// The changes above `since`, one after the other; above the beginning where it is `None`.
+    /// Returns a stream of the changes after the version `since`, or from the beginning if `since`
+    /// is `None`.
     ///
-    /// Each node keeps the latest 16,384 changes that it has applied, and no more than 16 MiB of them. Where changes that
-    /// are asked for are gone, or this node never had them because it was given a snapshot, or they lie in another
-    /// [generation](crate::groups::GroupEvent::Recovered) of the collection than what was told before, [`Lagged`](super::Lagged) brings
-    /// the whole contents in their place. O(log n) to find the first change, and for each to be told.
+    /// Each node retains its latest 16,384 changes, up to 16 MiB. The stream yields
+    /// [`Lagged`](super::Lagged) with the full contents if the requested changes have been evicted,
+    /// if this node received a snapshot instead of them, or if the collection has switched to a new
+    /// [generation](crate::groups::GroupEvent::Recovered). Finding the first change and yielding
+    /// each change are O(log n).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// let view = prices.view();
+    /// let mut changes = prices.changes(view.version());
+    /// while let Some(changed) = changes.next().await {
+    ///     println!("{:?}", changed?.change);
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub fn changes(&self, since: impl Into<Option<Version>>) -> Changes<C> {
         Changes::new(self.opened.changes(since.into()))
     }
 
-    /// Where this node stands in the collection's group.
+    /// Returns this node's status in the collection's group.
     #[must_use]
     pub fn status(&self) -> GroupStatus {
         self.opened.status()
     }
 
-    /// What happens to the collection's group on this node from now on.
+    /// Subscribes to future events of the collection's group on this node.
     #[must_use]
     pub fn events(&self) -> Events<GroupEvent> {
         self.opened.events()
     }
 
-    /// The contents that were discarded when a split brain ended. See [`GroupEvent::Discarded`]. O(n log n).
+    /// Decodes the contents that were discarded when a split brain ended. See
+    /// [`GroupEvent::Discarded`]. O(n log n).
     ///
     /// # Errors
-    /// Where it is of another collection, or this node's types cannot read it.
+    /// Fails if `discarded` belongs to a different collection, or if the local types cannot decode
+    /// it.
     pub fn discarded_contents(&self, discarded: &Discarded) -> Result<C, RestoreError> {
         collection(&discarded.state::<State>()?.chunks(usize::MAX))
     }
 
-    /// The writers whose absence has cost the collection its quorum; `None` while it has one, as far as this node knows. Empty
-    /// where no node that is left knows who they are.
+    /// Returns the writers whose absence caused a loss of quorum, or `None` if this node knows of
+    /// no such loss. The list is empty if no surviving node knows the missing writers.
     ///
-    /// The collection goes on when enough of them come back, and by itself where it is proved that they never will. Else
-    /// [`Writer::recover`] has it go on without them. [`When::quorum_lost`] waits for this.
+    /// The collection resumes when enough of the writers return, and recovers automatically if it
+    /// is proved that they never will. Otherwise, [`Writer::recover`] forces a recovery without
+    /// them. [`When::quorum_lost`] waits for a loss of quorum.
     #[must_use]
     pub fn missing_writers(&self) -> Option<Arc<[PeerId]>> {
         self.status().quorum_lost
     }
 
-    /// How this node has come from one generation of the collection to another, with the contents that were discarded: all changes
-    /// that were not taken yet, the oldest first.
+    /// Removes and returns the pending generation changes of this node, oldest first, with the
+    /// contents that they discarded.
     ///
-    /// They wait for whoever looks for them; [`When::generation_changed`] tells that there are some. The latest four are kept: where
-    /// more have come meanwhile their numbers show a gap. All handles take from the same. Nothing is kept across a restart
-    /// of the node.
+    /// [`When::generation_changed`] signals a new change. Only the latest four are retained, and a
+    /// gap in their numbers shows that changes were dropped. All handles share one queue, which
+    /// does not survive a restart of the node.
     ///
+    /// # Examples
     /// ```
-    /// use smalti_core::collections::{Map, Writer};
+    /// use smalti::collections::MapWriter;
     ///
-    /// /// Writes again what was discarded and is missing, for as long as the node runs.
-    /// async fn merge(prices: &Writer<Map<String, u64>>) -> Result<(), Box<dyn std::error::Error>> {
+    /// /// Reapplies discarded entries for as long as the node runs.
+    /// async fn merge(prices: &MapWriter<String, u64>) -> Result<(), Box<dyn std::error::Error>> {
     ///     loop {
     ///         let next = prices.when().generation_changed();
     ///         for change in prices.take_generation_changes() {
@@ -172,14 +271,14 @@ impl<C: Collection> Reader<C> {
     ///                 continue;
     ///             };
     ///             for conflict in prices.reapply(discarded).await?.conflicts {
-    ///                 println!("{} stays at {}, not {}", conflict.key, conflict.present, conflict.discarded);
+    ///                 println!("{}: discarded price {}", conflict.key, conflict.discarded);
     ///             }
     ///         }
     ///         next.await?;
     ///     }
     /// }
     /// ```
-    #[must_use = "what was taken is not kept any more"]
+    #[must_use = "the returned changes are removed from the queue"]
     pub fn take_generation_changes(&self) -> Vec<GenerationChange<C>> {
         let changes = self.opened.take_generation_changes().into_iter();
         changes.map(GenerationChange::new).collect()
@@ -196,20 +295,29 @@ impl<C: Collection> Reader<C> {
     /// # Cancel safety
     /// The request continues if the future is dropped after its first poll. Calling `leave` again,
     /// or opening the collection, waits for the outcome.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// prices.leave().await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn leave(&self) -> Result<(), crate::groups::LeaveError> {
         self.opened.leave().await
     }
 }
 
 impl<C: Collection> Writer<C> {
-    /// A writer of a collection that was opened as this one, to be written.
+    /// Creates a writer. `opened` must have been opened for writing as a `C`.
     pub(super) const fn new(opened: Arc<Opened>) -> Self {
         Self {
             reader: Reader::new(opened),
         }
     }
 
-    /// The collection, to be written by those who know its operations.
+    /// Returns the type-erased collection, for committing operations.
     pub(super) fn opened(&self) -> &Opened {
         &self.reader.opened
     }
@@ -224,23 +332,27 @@ impl<C: Collection> Writer<C> {
         self.opened().when()
     }
 
-    /// A reader of the same collection on this node.
+    /// Returns a reader that shares this writer's replica.
     #[must_use]
     pub fn reader(&self) -> Reader<C> {
         self.reader.clone()
     }
 
-    /// Waits until this node has caught up with the collection, as [`Reader::online`] says, and the collection is known to
-    /// have these keys. Cancellation safe.
+    /// Waits until this node has caught up, like [`Reader::online`], and the collection is known to
+    /// have this node's key types.
     ///
     /// # Errors
-    /// Where that will never be: this node's types do not go with the collection's, or it has stopped on this node.
+    /// Fails if the local types are incompatible with the collection, or if the collection has
+    /// stopped on this node.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
     pub async fn online(&self) -> Result<(), OpenError> {
         self.opened().online_to_write().await
     }
 
-    /// Has a collection that has [lost its quorum](Reader::missing_writers) go on without the missing writers, from the best state
-    /// of the writers that this node is connected with.
+    /// Forces a collection that has [lost quorum](Reader::missing_writers) to continue without the
+    /// missing writers, from the most recent state among the connected writers.
     ///
     /// Acknowledged writes that only the missing writers have are lost. If those writers are alive
     /// and form a majority, both sides accept writes, and one side loses the
@@ -258,7 +370,6 @@ impl<C: Collection> Writer<C> {
     ///
     /// # Examples
     /// ```
-    /// # use smalti_core as smalti;
     /// use smalti::collections::{Map, Writer};
     /// use smalti::groups::OperationRefused;
     /// use smalti::primitives::PeerId;
@@ -319,8 +430,8 @@ impl<C: Collection> Writer<C> {
     ///
     /// # Examples
     /// ```
-    /// use smalti_core::collections::{Map, Writer};
-    /// use smalti_core::groups::OperationRefused;
+    /// use smalti::collections::{Map, Writer};
+    /// use smalti::groups::OperationRefused;
     ///
     /// fn keep_active(prices: &Writer<Map<String, u64>>) -> Result<(), OperationRefused> {
     ///     match prices.status().conflict {
@@ -347,7 +458,6 @@ impl<C: Collection> Writer<C> {
     ///
     /// # Examples
     /// ```
-    /// # use smalti_core as smalti;
     /// use smalti::collections::{Map, Writer};
     /// use smalti::groups::DeleteError;
     ///
@@ -359,29 +469,46 @@ impl<C: Collection> Writer<C> {
         self.opened().delete().await
     }
 
-    /// A batch of operations, without any yet, for [`commit`](Self::commit).
+    /// Creates an empty batch for [`commit`](Self::commit).
     #[must_use]
     pub fn batch(&self) -> Batch<C> {
         Batch::new()
     }
 
-    /// Makes all operations of a batch as one: all or none, with nothing of others between, seen by nobody in part. Costs on
-    /// each member what its operations cost one by one, and one entry of the log.
+    /// Applies all operations of a batch atomically.
     ///
-    /// Waits as long as [`Group::execute`](crate::Group::execute).
+    /// No other write is interleaved, and no reader sees a partial batch. The batch takes one log
+    /// entry, and applying it costs as much as applying its operations individually. The timeout is
+    /// that of [`Group::execute`](crate::Group::execute).
     ///
     /// # Errors
-    /// [`WriteError`].
+    /// Fails without effect if a condition does not hold, an index is out of bounds, the batch or
+    /// its results are too large, or an element cannot be encoded or ordered. After a timeout or a
+    /// stop, the batch may have been applied. [`WriteError::is_rejected`] distinguishes these
+    /// cases.
     ///
     /// # Cancel safety
     /// If the future is dropped, the whole batch may still be applied, at most once.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut batch = prices.batch();
+    /// let removed = batch.remove("rye".to_owned());
+    /// batch.insert("bread".to_owned(), 310);
+    /// let results = prices.commit(batch).await?.output;
+    /// println!("rye cost {:?}", results.get(&removed)?);
+    /// # Ok(()) }
+    /// ```
     pub async fn commit(&self, batch: Batch<C>) -> Written<C, Results> {
         let committed = self.opened().commit(batch.operations).await;
         committed.map_err(WriteError::typed)
     }
 }
 
-/// The result of the one operation that was committed, for which `ticket` stands.
+/// Extracts the result of the only operation of a committed batch.
 pub(super) fn only<C, R: DeserializeOwned>(
     committed: Committed,
     ticket: &ResultIndex<R>,
@@ -392,7 +519,7 @@ pub(super) fn only<C, R: DeserializeOwned>(
     Ok(Executed { version, output })
 }
 
-/// The same where the operation may have found something else than it expects.
+/// Extracts the result of the only operation of a committed batch, which is conditional.
 pub(super) fn exchanged<C, R: DeserializeOwned, F: DeserializeOwned>(
     committed: Committed,
     ticket: &ResultIndex<Result<R, F>>,

@@ -1,4 +1,4 @@
-//! Reads and writes of a `Map`.
+//! The read and write methods of `Map`.
 
 use std::borrow::Borrow;
 
@@ -8,28 +8,28 @@ use super::handle::{Reader, Writer};
 use super::roles::{exchanges, roles, writes};
 use crate::collections::kinds::{Batch, Map};
 
-/// Reads a [`Map`].
+/// A read-only handle to a [`Map`].
 pub type MapReader<K, V> = Reader<Map<K, V>>;
 
-/// Reads and writes a [`Map`].
+/// A read-write handle to a [`Map`].
 pub type MapWriter<K, V> = Writer<Map<K, V>>;
 
 roles!([K: Key, V: Value] Map<K, V>);
 
 impl<K: Key, V: Value> Reader<Map<K, V>> {
-    /// How many keys there are. O(1).
+    /// Returns the number of entries. O(1).
     #[must_use]
     pub fn len(&self) -> usize {
         self.view().len()
     }
 
-    /// Whether there is none. O(1).
+    /// Returns whether the map has no entries. O(1).
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.view().is_empty()
     }
 
-    /// Whether there is a value for `key`. O(log n).
+    /// Returns whether the map contains `key`. O(log n).
     #[must_use]
     pub fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
     where
@@ -38,7 +38,18 @@ impl<K: Key, V: Value> Reader<Map<K, V>> {
         self.view().contains_key(key)
     }
 
-    /// The value for `key`, cloned. O(log n).
+    /// Returns a clone of the value of `key` in the local replica. O(log n).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// if let Some(price) = prices.get("bread") {
+    ///     println!("bread costs {price}");
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<V>
     where
@@ -47,20 +58,33 @@ impl<K: Key, V: Value> Reader<Map<K, V>> {
         self.view().get(key).cloned()
     }
 
-    /// All keys with their values as they are now, by ascending key, cloned as they come. Begins with a pointer for
-    /// each 16 of them, and holds on to these contents; a [`view`](Self::view) gives references instead.
+    /// Returns an iterator over a snapshot of the entries, in ascending order of key.
+    ///
+    /// Entries are cloned lazily, and the iterator keeps the snapshot alive. Creating the iterator
+    /// copies one pointer per 16 entries. Use a [`view`](Self::view) to iterate by reference.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// for (name, price) in prices.iter() {
+    ///     println!("{name}: {price}");
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (K, V)> + use<K, V> {
         self.view().contents().into_iter()
     }
 
-    /// The keys as they are now, ascending. See [`iter`](Self::iter).
+    /// Returns an iterator over the keys, in ascending order. See [`iter`](Self::iter).
     #[must_use]
     pub fn keys(&self) -> impl DoubleEndedIterator<Item = K> + use<K, V> {
         self.iter().map(|(key, _)| key)
     }
 
-    /// The values as they are now, by ascending key. See [`iter`](Self::iter).
+    /// Returns an iterator over the values, in ascending order of key. See [`iter`](Self::iter).
     #[must_use]
     pub fn values(&self) -> impl DoubleEndedIterator<Item = V> + use<K, V> {
         self.iter().map(|(_, value)| value)
@@ -68,12 +92,31 @@ impl<K: Key, V: Value> Reader<Map<K, V>> {
 }
 
 writes!([K: Key, V: Value] Map<K, V> {
-    /// Puts a value for a key, and gives the one that was there. O(log n).
+    /// Sets the value of `key` and returns the previous value. O(log n).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// let previous: Option<u64> = prices.insert("bread".to_owned(), 310).await?.output;
+    /// # Ok(()) }
+    /// ```
     fn insert(key: K, value: V) -> Option<V> =
         Operation::Insert(AnyKey::new(key), AnyValue::new(value));
 
-    /// Puts values for keys, as one, and gives how many of the keys are new. Where a key comes twice the last value
-    /// stays. O(log n) each.
+    /// Inserts several entries atomically and returns the number of new keys.
+    ///
+    /// If a key appears more than once, the last value wins. O(log n) per entry.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// prices.extend([("bread".to_owned(), 310), ("milk".to_owned(), 120)]).await?;
+    /// # Ok(()) }
+    /// ```
     fn extend(entries: impl IntoIterator<Item = (K, V)>) -> u64 =
         Operation::Extend(
             entries
@@ -82,30 +125,47 @@ writes!([K: Key, V: Value] Map<K, V> {
                 .collect(),
         );
 
-    /// Removes a key, and gives the value that was there. O(log n).
+    /// Removes `key` and returns its value. O(log n).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// let was_present = prices.remove("bread".to_owned()).await?.output.is_some();
+    /// # Ok(()) }
+    /// ```
     fn remove(key: K) -> Option<V> = Operation::Remove(AnyKey::new(key));
 
-    /// Removes keys, as one, and gives how many of them were there. O(log n) each.
+    /// Removes several keys atomically and returns the number that were present. O(log n) per key.
     fn remove_many(keys: impl IntoIterator<Item = K>) -> u64 =
         Operation::RemoveMany(keys.into_iter().map(AnyKey::new).collect());
 
-    /// Removes all, and gives how many there were. O(1) for who asks.
+    /// Removes all entries and returns their number. O(1) for the caller.
     fn clear() -> u64 = Operation::Clear;
 });
 
 impl<K: Key, V: Value> Batch<Map<K, V>> {
-    /// Adds a condition: the batch is made only if the value for `key` equals `expected` then, or there is none where that is `None`. Else nothing is
-    /// changed, and [`commit`](Writer::commit) fails with [`ConditionFailed`](crate::collections::WriteError::ConditionFailed).
+    /// Adds the condition that the value of `key` equals `expected`, or is absent if `expected` is
+    /// `None`.
     ///
-    /// A condition sees what the operations before it have done, so conditions usually come first. O(log n).
+    /// If the condition does not hold, nothing is changed and [`commit`](Writer::commit) fails with
+    /// [`ConditionFailed`](crate::collections::WriteError::ConditionFailed). A condition sees the
+    /// effects of earlier operations in the batch, so conditions usually come first. O(log n).
     ///
+    /// # Examples
     /// ```
-    /// use smalti_core::collections::{Map, WriteError, Writer};
+    /// use smalti::collections::{Map, WriteError, Writer};
     ///
     /// type Accounts = Map<String, u64>;
     ///
-    /// /// Moves money, whoever else does at the same time. Gives whether there was enough.
-    /// async fn transfer(accounts: &Writer<Accounts>, from: &str, to: &str, amount: u64) -> Result<bool, WriteError<Accounts>> {
+    /// /// Transfers money despite concurrent writers. Returns whether the balance was sufficient.
+    /// async fn transfer(
+    ///     accounts: &Writer<Accounts>,
+    ///     from: &str,
+    ///     to: &str,
+    ///     amount: u64,
+    /// ) -> Result<bool, WriteError<Accounts>> {
     ///     while from != to {
     ///         let (payer, payee) = (accounts.get(from), accounts.get(to));
     ///         let Some(left) = payer.unwrap_or(0).checked_sub(amount) else {
@@ -118,7 +178,7 @@ impl<K: Key, V: Value> Batch<Map<K, V>> {
     ///         batch.insert(to.to_owned(), payee.unwrap_or(0) + amount);
     ///         match accounts.commit(batch).await {
     ///             Ok(_) => return Ok(true),
-    ///             // Somebody was faster: it goes again, with what is there now.
+    ///             // Another writer changed a balance. Retry with the current values.
     ///             Err(WriteError::ConditionFailed { .. }) => {}
     ///             Err(error) => return Err(error),
     ///         }
@@ -135,20 +195,26 @@ impl<K: Key, V: Value> Batch<Map<K, V>> {
 }
 
 exchanges!([K: Key, V: Value] Map<K, V> {
-    /// Puts the value `new` for a key, or removes it where that is `None`, if what is there equals `expected`. Gives
-    /// what was there: `Ok` where it was exchanged, `Err` where not. O(log n).
+    /// Replaces the value of `key` with `new` if it equals `expected`. `None` stands for an absent
+    /// key.
     ///
+    /// The result contains the previous value. The result is `Ok` if the value was replaced, and
+    /// `Err` otherwise. O(log n).
+    ///
+    /// # Examples
     /// ```
-    /// use smalti_core::collections::{Map, WriteError, Writer};
+    /// use smalti::collections::{Map, WriteError, Writer};
     ///
-    /// /// Counts, whoever else does at the same time.
-    /// async fn count(visits: &Writer<Map<String, u64>>) -> Result<u64, WriteError<Map<String, u64>>> {
-    ///     let mut present = visits.get("home");
+    /// type Visits = Map<String, u64>;
+    ///
+    /// /// Increments a counter despite concurrent writers.
+    /// async fn count(visits: &Writer<Visits>) -> Result<u64, WriteError<Visits>> {
+    ///     let mut current = visits.get("home");
     ///     loop {
-    ///         let next = present.unwrap_or(0) + 1;
-    ///         match visits.compare_exchange("home".to_owned(), present, Some(next)).await? {
+    ///         let next = current.unwrap_or(0) + 1;
+    ///         match visits.compare_exchange("home".to_owned(), current, Some(next)).await? {
     ///             Ok(_) => return Ok(next),
-    ///             Err(other) => present = *other,
+    ///             Err(other) => current = *other,
     ///         }
     ///     }
     /// }

@@ -1,4 +1,4 @@
-//! A collection as the state machine of a group.
+//! Adapts a collection to the `StateMachine` trait of groups.
 
 use std::cell::Cell;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
@@ -14,20 +14,22 @@ use super::shared_snapshot::SharedSnapshot;
 use super::view::Seen;
 use crate::groups::{Snapshot, StateMachine};
 
-/// A command of so many bytes is applied beside a view, so that reads need not wait for it, unless others were applied just before it. So many elements are in it
-/// then that copying what is shared costs little for each.
+/// The command size from which a view is created before the command is applied, in bytes.
+///
+/// Reads then do not wait for the command, unless other commands immediately precede it. Such a
+/// command has so many elements that copying the shared structure costs little per element.
 const LONG_COMMAND: usize = 64 << 10;
 
-/// What a member shares with the handles of its node.
+/// The state that a member shares with the handles on its node.
 pub(super) struct Shared {
-    /// What reads see.
+    /// The contents that reads see.
     pub(super) snapshot: SharedSnapshot,
-    /// Set where this node cannot take part.
+    /// The schema conflict that prevents this node from participating, if any.
     pub(super) conflict: OnceLock<SchemaConflict>,
 }
 
 impl Shared {
-    /// The share of a machine to which nothing was applied yet.
+    /// Creates the shared state for an empty state machine.
     pub(super) fn new(machine: Machine) -> Self {
         Self {
             snapshot: SharedSnapshot::new(machine),
@@ -38,14 +40,14 @@ impl Shared {
 
 /// A member of a collection's group.
 pub(super) struct Member {
-    /// Names the kind of the collection.
+    /// The identifier of the collection's kind.
     kind: &'static str,
-    /// Here from the first command that is applied until its outcome is to be told; else in the shared snapshot. Nobody else
-    /// locks it.
+    /// The state machine, from the first applied command until the outcome is published. At other
+    /// times it is in the shared snapshot. Only the member locks this mutex.
     machine: Mutex<Option<Box<Machine>>>,
     shared: Arc<Shared>,
     preference: LeadershipPreference,
-    /// Why a snapshot could not be restored.
+    /// The error from the last failed snapshot restore.
     unreadable: Option<RestoreError>,
     /// A copy of [`Machine::is_hidden`] that can be read without a lock.
     is_hidden: Cell<bool>,
@@ -67,7 +69,7 @@ impl Member {
         }
     }
 
-    /// The machine, to apply something to it.
+    /// Takes the state machine from the shared snapshot if necessary, and returns it for mutation.
     fn machine(&mut self, leave_view: bool) -> &mut Machine {
         let snapshot = &self.shared.snapshot;
         let machine = self.machine.get_mut();
@@ -88,17 +90,17 @@ impl Member {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Box<Machine>>> {
-        // It is moved in and out, which does not panic.
+        // Poisoning is harmless, because the state machine is only moved in and out.
         self.machine.lock().ignore_poison()
     }
 
-    /// What `read` makes of the machine, wherever it is.
+    /// Calls `read` with the state machine, whether it is held here or in the shared snapshot.
     fn read<R>(&self, read: impl FnOnce(&Machine) -> R) -> R {
         match &*self.lock() {
             Some(machine) => read(machine),
             None => {
                 let read = self.shared.snapshot.look(|machine, _| read(machine));
-                read.expect("it is in the shared snapshot when it is not here")
+                read.expect("the state machine is either in the member or in the shared snapshot")
             }
         }
     }
@@ -106,7 +108,7 @@ impl Member {
 
 impl Drop for Member {
     fn drop(&mut self) {
-        // It has failed: what was applied would have been shown else.
+        // If the state machine is still here, the member failed before it could publish.
         let machine = self.lock().take();
         if let Some(machine) = machine {
             self.shared.snapshot.leave(machine);
@@ -121,10 +123,11 @@ impl StateMachine for Member {
     type QueryResult = Seen;
     type Snapshot = State;
 
-    /// They name the types of their elements.
+    /// Commands carry the fingerprints of their element types.
     const COMMANDS_DESCRIBE_THEMSELVES: bool = true;
 
-    /// Without the element types: nodes that differ in those of values go on together, and others must meet to find out.
+    /// Omits the element types. Nodes with different value types share one group, and nodes with
+    /// different key types must meet to detect the conflict.
     fn signature(&self) -> UniqueId {
         UniqueId::from(self.kind)
     }
@@ -210,12 +213,12 @@ impl StateMachine for Member {
     }
 }
 
-/// The state of a member at one moment.
+/// A snapshot of a member's state.
 pub(super) enum State {
-    /// That of a machine.
+    /// A snapshot of the local state machine.
     Taken(Frozen),
-    /// One that has come from elsewhere, in chunks. Only a machine can read them, which knows the
-    /// element types.
+    /// Chunks from another node or from storage. Only a state machine can decode them, because it
+    /// knows the element types.
     Received(Vec<Bytes>),
 }
 

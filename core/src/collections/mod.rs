@@ -1,49 +1,58 @@
-//! Collections that all nodes have in common: what one writes, all read.
+//! Replicated collections: maps, sets, vectors, priority queues and registers.
 //!
+//! Each collection is a Raft group, and every node that opens it has a full replica. A [`Writer`]
+//! modifies the collection and may vote. A [`Reader`] follows it without voting. The kinds are
+//! [`Map`], [`Set`], [`Vec`], [`PriorityQueue`], [`Cell`] and [`Once`].
+//!
+//! # Examples
 //! ```
-//! use smalti_core::collections::{Map, OpenError, WriteError};
-//! use smalti_core::Network;
-//! use smalti_core::id::StoreId;
-//! use smalti_core::unique_id;
+//! use smalti::Network;
+//! use smalti::collections::{Map, OpenError};
 //!
-//! const PRICES: StoreId = unique_id!("prices");
 //! type Prices = Map<String, u64>;
 //!
 //! async fn on_one_node(network: &Network) -> Result<(), Box<dyn std::error::Error>> {
-//!     let prices = Prices::builder(network, PRICES).online_writer().await?;
+//!     let prices = Prices::builder(network, "prices").online_writer().await?;
 //!     let written = prices.insert("bread".to_owned(), 310).await?;
-//!     assert_eq!(written.output, None, "there was no price before");
+//!     assert_eq!(written.output, None, "there was no previous price");
 //!     Ok(())
 //! }
 //!
-//! async fn on_another(network: &Network) -> Result<(), OpenError> {
-//!     let prices = Prices::builder(network, PRICES).online_reader().await?;
+//! async fn on_another_node(network: &Network) -> Result<(), OpenError> {
+//!     let prices = Prices::builder(network, "prices").online_reader().await?;
 //!     if let Some(price) = prices.get("bread") {
 //!         println!("bread costs {price}");
 //!     }
 //!     Ok(())
 //! }
 //! ```
+//!
+//! # Guarantees
+//! - **Linearizable writes.** Each write or [`Batch`] is applied atomically and at most once, in
+//!   the same order on all nodes. Writes require a majority of the voters.
+//! - **Local reads.** Reads use the local replica and may be stale, but they see this node's
+//!   completed writes. [`Reader::strong`] performs a linearizable read.
+//! - **Durability.** Collections are in memory unless [configured](CollectionConfig::with_storage)
+//!   otherwise. A forced recovery or a split brain can discard acknowledged writes, which is
+//!   reported as a [`GenerationChange`].
 
-// Replicated collections on a node: each a group whose state is the collection.
-//
-// | file | what it does |
+// | Module | Purpose |
 // | --- | --- |
-// | `builder` | opens a collection |
-// | `config` | what the nodes of a collection agree on |
-// | `member` | makes a collection the state machine of a group |
-// | `opened` | a collection that is open, whatever its element types are |
-// | `handle` | its readers and writers |
-// | `shared_snapshot` | where the member and the handles meet |
-// | `view` | contents at one moment |
-// | `when` | conditions to wait for |
-// | `changes` | change after change |
-// | `generation_change` | how a node came from one generation to another, and what was discarded |
-// | `export` | makes collections available to remote readers |
-// | `reapply` | writes again what was discarded |
-// | `roles` | what is written for all kinds alike |
-// | `map`, `set`, `vec`, `queue`, `cells` | reads and writes of the kinds |
-// | `declare` | collections and streams that are declared once |
+// | `builder` | Opens a collection |
+// | `config` | The configuration of a collection |
+// | `member` | Adapts a collection to the `StateMachine` trait |
+// | `opened` | The type-erased implementation of an open collection |
+// | `handle` | The reader and writer handles |
+// | `shared_snapshot` | Shares the contents between the member and the handles |
+// | `view` | Snapshots of the contents |
+// | `when` | Conditions to wait for |
+// | `changes` | Change streams |
+// | `generation_change` | Reports of generation changes and discarded contents |
+// | `export` | Makes collections available to remote readers |
+// | `reapply` | Writes discarded contents to the current generation |
+// | `roles` | Macros that generate the methods of all kinds |
+// | `map`, `set`, `vec`, `queue`, `cells` | The read and write methods of each kind |
+// | `declare` | Collections and streams that are declared once |
 
 mod builder;
 mod cells;

@@ -1,8 +1,7 @@
-//! A collection that is open on this node, whatever its element types are: all that readers and
-//! writers do is done here.
+//! The type-erased implementation of an open collection, to which readers and writers delegate.
 //!
-//! Futures are boxed: so they are compiled here, and not in each program for each of its
-//! collections.
+//! Futures are boxed so that they are compiled once in this crate, instead of once per collection
+//! type in each application.
 
 use std::sync::Arc;
 
@@ -32,26 +31,26 @@ use crate::task::events::Events;
 use crate::task::watched::{Edge, Watched};
 use crate::{Network, groups};
 
-/// The purpose that a collection is opened for.
+/// The mode in which a collection is opened.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
-    /// To read it.
+    /// Read-only.
     Reader,
-    /// To read it, once this node has caught up.
+    /// Read-only. Opening waits until this node has caught up.
     OnlineReader,
-    /// To read and write it.
+    /// Read-write.
     Writer,
-    /// To read and write it, once this node has caught up.
+    /// Read-write. Opening waits until this node has caught up.
     OnlineWriter,
 }
 
-/// The results of operations of any element types, or why there are none.
+/// The type-erased result of committing a batch.
 pub(super) type Committed = Result<Executed<Results>, WriteError<()>>;
 
-/// A collection on this node. When the last share of it is dropped the node leaves the collection.
+/// An open collection. The node leaves the collection when the last reference is dropped.
 pub(super) struct Opened {
     pub(super) id: StoreId,
-    /// The element types of this build.
+    /// The local element types.
     types: Arc<Types>,
     group: Group<Member>,
     shared: Arc<Shared>,
@@ -184,13 +183,13 @@ impl Opened {
             if let Err(why) = online.await {
                 break why;
             }
-            // The leader that is followed may have been deposed since this node became online. A majority
-            // knows.
+            // The leader may have been deposed since this node came online. A linearizable read
+            // confirms with a quorum that this node is up to date.
             if self.ask().await.is_ok() {
                 return Ok(());
             }
         };
-        // An application that is told may open it again.
+        // Wait for the group to end, so that the application can reopen it after the error.
         self.group.ended().await;
         Err(match self.shared.conflict.get() {
             Some(conflict) => OpenError::Schema(conflict.clone()),
@@ -209,7 +208,8 @@ impl Opened {
             if self.shared.snapshot.schemas().are_settled() {
                 return Ok(());
             }
-            // The first command settles the keys. Whatever becomes of it, the next look tells.
+            // The first command fixes the key types. The next iteration checks whether it was
+            // applied.
             let settled = self.execute(Operations::default()).await;
             if let Err(WriteError::Schema(conflict)) = settled {
                 return Err(OpenError::Schema(conflict));
@@ -248,11 +248,12 @@ impl Opened {
             let executed = self.group.execute(command).await;
             let Executed { version, output } = match executed {
                 Ok(executed) => executed,
-                // The group has come to a decision on it, which may be that nothing was to be changed.
+                // The command was committed, but its outcome may have been a rejection.
                 Err(CommandError::OutputLost) => return Err(CommandError::Unknown.into()),
                 Err(error) => return Err(self.failed(error.map(|_| request))),
             };
-            // This node has applied the command as well, so it has the schemas that decided the outcome.
+            // This node has applied the command as well, so it has the schemas that decided the
+            // outcome.
             let schemas = || self.shared.snapshot.schemas();
             return match output {
                 Outcome::Applied(replies) => {
@@ -262,7 +263,7 @@ impl Opened {
                     });
                     Ok(Executed { version, output })
                 }
-                // Nothing was applied. It goes again, with what the members lack.
+                // Nothing was applied. Retry with the data that the members lack.
                 Outcome::UnknownSchema => continue,
                 Outcome::Unjudged(unjudged) => {
                     request.judge(&self.types, &schemas(), &unjudged);
@@ -280,18 +281,19 @@ impl Opened {
         }
     }
 
-    /// Looks whether all voters can read what is to be written. One that could not would not go on, and without it the others may not either.
+    /// Checks that all voters can decode the values. A voter that cannot would stop, which could
+    /// cost the group its quorum.
     async fn judge(&self, request: &Request) -> Result<(), CommandError<()>> {
         self.group.begins().await?;
         let schemas = self.shared.snapshot.schemas();
         match request.values(&self.types) {
             Some((schema, values)) => self.group.judge(schema, &values, &schemas.of_others()),
-            // Nobody reads them whose type is another one.
+            // Without a schema, only an identical type can decode the values.
             None => Ok(()),
         }
     }
 
-    /// The error of a write that the group has not applied, or may not have.
+    /// Converts the error of a write that was rejected or whose outcome is unknown.
     fn failed(&self, error: CommandError<Request>) -> WriteError<()> {
         match self.shared.conflict.get() {
             Some(conflict) if error.is_rejected() || self.never_had_keys(conflict) => {
@@ -303,13 +305,15 @@ impl Opened {
         }
     }
 
-    /// Whether the collection has had other keys than this node from the beginning on. Then no write of this node was ever made, also where it was on its way
-    /// when the node found out: the first one that is made settles the keys.
+    /// Returns whether the collection has always had different key types than this node.
+    ///
+    /// The first applied write fixes the key types. No write of this node can therefore have been
+    /// applied, even if it was in flight when the node detected the conflict.
     fn never_had_keys(&self, conflict: &SchemaConflict) -> bool {
         matches!(conflict, SchemaConflict::Keys(_)) && !self.shared.snapshot.schemas().are_settled()
     }
 
-    /// Replies with all values as this build's type writes them.
+    /// Re-encodes the values in `replies` as the local type.
     fn read(&self, replies: &[Reply], schemas: &Schemas) -> Result<Vec<Reply>, WriteError<()>> {
         let read = replies.iter().map(|reply| reply.read(&self.types, schemas));
         read.collect::<Result<_, _>>().map_err(|error| {
@@ -330,22 +334,22 @@ impl Opened {
         self.group.release_guard()
     }
 
-    /// Conditions on the group.
+    /// Returns a factory for conditions on the group.
     pub(super) fn when(&self) -> groups::When {
         self.group.when()
     }
 
-    /// Changes each time contents are shown.
+    /// Returns a counter that increases whenever new contents are published.
     pub(super) fn shown(&self) -> &Arc<Watched<u64>> {
         self.shared.snapshot.shown()
     }
 
-    /// Where this node stands in the group.
+    /// Returns this node's status in the group.
     pub(super) fn status(&self) -> GroupStatus {
         self.group.status()
     }
 
-    /// What happens to the group on this node from now on.
+    /// Subscribes to future events of the group on this node.
     pub(super) fn events(&self) -> Events<GroupEvent> {
         self.group.events()
     }

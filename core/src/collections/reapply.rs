@@ -1,7 +1,8 @@
-//! Writes what a discarded generation of a collection had again, to the one that goes on.
+//! Writes the contents of a discarded generation to the current generation.
 //!
-//! Nothing that is there is overwritten: whether an entry is missing is decided where it is applied, by all members alike. Values are written as they were,
-//! also where that was by a type that has more in it than this node's.
+//! Existing entries are never overwritten, because the state machine decides whether an entry is
+//! missing when it applies the write. Values retain their original encoding, even if their writer's
+//! type has more fields than the local type.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,22 +22,22 @@ use super::view::View;
 use crate::collections::kinds::{Batch, Cell, Map, Once, PriorityQueue, ResultIndex, Set, Vec};
 use crate::groups::CommandError;
 
-/// A batch is committed once its operations are so long.
+/// The encoded size at which a batch is committed, in bytes.
 const BATCH_LEN: usize = 1 << 20;
 
-/// The outcome of writing discarded contents again.
+/// The outcome of reapplying discarded contents.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reapplied<K, V> {
-    /// How many entries were missing, and were written.
+    /// The number of missing entries that were written.
     pub written: u64,
-    /// The entries for which something else is there. They were left as they are.
+    /// The entries that have a different value in the current generation. They were left unchanged.
     pub conflicts: List<Conflict<K, V>>,
 }
 
-/// An entry that was discarded, and another one that is there in its place.
+/// A discarded entry whose key has a different value in the current generation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conflict<K, V> {
-    /// The key; `()` in collections of one value.
+    /// The key, or `()` for a collection that holds a single value.
     pub key: K,
     /// The value that the key had in the discarded contents.
     pub discarded: V,
@@ -52,11 +53,11 @@ impl<K, V: PartialEq + Serialize> Reapplied<K, V> {
         }
     }
 
-    /// Notes what came of an entry, in the place of which `present` was found.
+    /// Records the outcome for a discarded entry whose key had the value `present`.
     fn note(&mut self, key: K, discarded: V, present: Option<V>) {
         match present {
             None => self.written += 1,
-            // `NaN` is not equal to itself, and was written alike.
+            // The encodings are compared as well, because `NaN` does not equal itself.
             Some(present) if present == discarded => {}
             Some(present) if encoded(&present) == encoded(&discarded) => {}
             Some(present) => self.conflicts.push(Conflict {
@@ -69,15 +70,17 @@ impl<K, V: PartialEq + Serialize> Reapplied<K, V> {
 }
 
 impl<C: Collection> Writer<C> {
-    /// The contents with all that was acknowledged before this began.
+    /// Returns contents that include every write that was acknowledged before the call.
     async fn present(&self) -> Result<View<C>, WriteError<C>> {
-        // A node that is told of a write has applied all before it.
+        // Once a write has returned, this node has applied all earlier writes.
         self.commit(self.batch()).await?;
         Ok(self.view())
     }
 
-    /// Writes entries in their order, in batches of a bounded length, and tells what each operation gave. `by` says which other type has written
-    /// the value of an entry: a batch has values of one.
+    /// Writes entries in order, in batches of bounded size, and passes each result to `told`.
+    ///
+    /// `by` returns the schema of an entry's value if it is not the local schema. All values in a
+    /// batch have the same schema.
     async fn write_each<E: Send, R: DeserializeOwned>(
         &self,
         entries: List<E>,
@@ -106,14 +109,20 @@ impl<C: Collection> Writer<C> {
 }
 
 impl<K: Key, V: Value> Writer<Map<K, V>> {
-    /// Writes [discarded](super::GenerationChange::discarded) contents again: puts the values of all keys that have none. Where a
-    /// key has another value, that stays, and the conflict is reported. A key that was removed since the contents were
-    /// discarded is put again.
+    /// Inserts the [discarded](super::GenerationChange::discarded) entries whose keys are absent.
     ///
-    /// May be called on several nodes, and again after an error: nothing is put twice. O(n log n).
+    /// If a key has a different value, that value is retained and the conflict is reported. A key
+    /// that was removed after the contents were discarded is inserted again.
+    ///
+    /// This method can be called on several nodes and retried after an error, because no entry is
+    /// inserted twice. O(n log n). See
+    /// [`take_generation_changes`](super::Reader::take_generation_changes) for an example.
     ///
     /// # Errors
-    /// [`WriteError`]. Some of the entries may have been written.
+    /// Fails if a batch cannot be [committed](Self::commit). Some entries may have been written.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, some entries may have been written.
     pub async fn reapply(
         &self,
         discarded: Map<K, V>,
@@ -151,14 +160,20 @@ impl<K: Key, V: Value> Writer<Map<K, V>> {
 }
 
 impl<P: Key, K: Key, V: Value> Writer<PriorityQueue<P, K, V>> {
-    /// Writes [discarded](super::GenerationChange::discarded) contents again: puts all entries whose keys are not there. Where a key
-    /// has another priority or value, these stay, and the conflict is reported. An entry that was taken since the contents were
-    /// discarded is put again, and what is too much for the [capacity](PriorityQueue::capacity) goes.
+    /// Inserts the [discarded](super::GenerationChange::discarded) entries whose keys are absent.
     ///
-    /// May be called on several nodes, and again after an error: no key is put twice while it is there. O(n log n).
+    /// If a key has a different priority or value, the current entry is retained and the conflict
+    /// is reported. An entry that was popped after the contents were discarded is inserted again.
+    /// Entries beyond the [capacity](PriorityQueue::capacity) are evicted.
+    ///
+    /// This method can be called on several nodes and retried after an error, because a key is not
+    /// inserted again while it is present. O(n log n).
     ///
     /// # Errors
-    /// [`WriteError`]. Some of the entries may have been written.
+    /// Fails if a batch cannot be [committed](Self::commit). Some entries may have been written.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, some entries may have been written.
     pub async fn reapply(
         &self,
         discarded: PriorityQueue<P, K, V>,
@@ -197,13 +212,17 @@ impl<P: Key, K: Key, V: Value> Writer<PriorityQueue<P, K, V>> {
 }
 
 impl<T: Key> Writer<Set<T>> {
-    /// Writes [discarded](super::GenerationChange::discarded) contents again: puts all items that are missing, and gives how many
-    /// these were. An item that was removed since the contents were discarded is put again.
+    /// Inserts the [discarded](super::GenerationChange::discarded) items that are absent, and
+    /// returns their number.
     ///
-    /// May be called on several nodes, and again after an error. O(n log n).
+    /// An item that was removed after the contents were discarded is inserted again. This method
+    /// can be called on several nodes and retried after an error. O(n log n).
     ///
     /// # Errors
-    /// [`WriteError`]. Some of the items may have been written.
+    /// Fails if a batch cannot be [committed](Self::commit). Some items may have been written.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, some items may have been written.
     pub async fn reapply(&self, discarded: Set<T>) -> Result<u64, WriteError<Set<T>>> {
         let present = self.present().await?;
         let missing = discarded.into_iter().filter(|item| !present.contains(item));
@@ -222,15 +241,20 @@ impl<T: Key> Writer<Set<T>> {
 }
 
 impl<T: Value> Writer<Vec<T>> {
-    /// Writes [discarded](super::GenerationChange::discarded) contents again: puts the items that are missing behind the last, in
-    /// their order, and gives how many these were. An item that is there as often as in the discarded contents is not missing,
-    /// whoever has put it there.
+    /// Appends the [discarded](super::GenerationChange::discarded) items that are missing, in
+    /// order, and returns their number.
     ///
-    /// Call it on one node alone: two that do so at the same time may both put an item. After an error it may be
-    /// called again. O(n log n).
+    /// An item is not missing if it occurs at least as often as in the discarded contents,
+    /// regardless of which node inserted it.
+    ///
+    /// Call this method on only one node, because concurrent calls may both append an item. The
+    /// method can be retried after an error. O(n log n).
     ///
     /// # Errors
-    /// [`WriteError`]. Some of the items may have been written.
+    /// Fails if a batch cannot be [committed](Self::commit). Some items may have been written.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, some items may have been written.
     pub async fn reapply(&self, discarded: Vec<T>) -> Result<u64, WriteError<Vec<T>>> {
         let mut present = BTreeMap::<_, u64>::new();
         for item in self.present().await?.iter() {
@@ -256,17 +280,23 @@ impl<T: Value> Writer<Vec<T>> {
     }
 }
 
-/// Equal items have equal encodings, and need have no order.
+/// Returns the encoding of `item`, which serves as a map key because items need not implement
+/// `Ord`.
 fn encoded<T: Serialize>(item: &T) -> List<u8> {
-    wire::encode(item).expect("what was decoded must be encodable")
+    wire::encode(item).expect("a decoded value must be encodable")
 }
 
 impl<T: Value> Writer<Cell<T>> {
-    /// Writes a [discarded](super::GenerationChange::discarded) value again, where there is none. Another value stays, and the conflict is
-    /// reported. May be called on several nodes, and again after an error. O(1).
+    /// Writes the [discarded](super::GenerationChange::discarded) value if the cell is empty.
+    ///
+    /// If the cell has a different value, that value is retained and the conflict is reported. This
+    /// method can be called on several nodes and retried after an error. O(1).
     ///
     /// # Errors
-    /// [`WriteError`].
+    /// Fails if the write cannot be [committed](Self::commit). The value may have been written.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the value may still be written.
     pub async fn reapply(
         &self,
         discarded: Cell<T>,
@@ -290,11 +320,17 @@ impl<T: Value> Writer<Cell<T>> {
 }
 
 impl<T: Value> Writer<Once<T>> {
-    /// Writes a [discarded](super::GenerationChange::discarded) value again, if nobody has written one. Another value stays, and the
-    /// conflict is reported. May be called on several nodes, and again after an error. O(1).
+    /// Writes the [discarded](super::GenerationChange::discarded) value unless a value is already
+    /// set.
+    ///
+    /// If a different value is set, that value is retained and the conflict is reported. This
+    /// method can be called on several nodes and retried after an error. O(1).
     ///
     /// # Errors
-    /// [`WriteError`].
+    /// Fails if the write cannot be [committed](Self::commit). The value may have been written.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the value may still be written.
     pub async fn reapply(
         &self,
         discarded: Once<T>,
@@ -320,7 +356,8 @@ mod tests {
     use super::*;
     use crate::network::alone::Alone;
 
-    /// Opens what is discarded and what goes on, writes to both, and gives what was made of the first there.
+    /// Populates a discarded and a current collection, and reapplies the first to the second twice.
+    /// Returns both outcomes and the final contents.
     macro_rules! reapplied {
         ($kind:ty, |$discarded:ident, $present:ident| $write:expr) => {{
             let runtime = Arc::new(Alone::default());

@@ -1,4 +1,4 @@
-//! What is written for all kinds of collections alike.
+//! Macros that generate the constructors and write methods of all kinds of collections.
 
 /// Adds the constructors to a kind of collection.
 macro_rules! roles {
@@ -50,8 +50,11 @@ macro_rules! roles {
     };
 }
 
-/// Makes operations methods: of batches, to which they are added, and of writers, who commit them alone. After `as` there is the type that writers are given,
-/// and the function of `handle` that makes it.
+/// Defines each operation as a method of `Batch`, which adds it, and of `Writer`, which commits it
+/// alone.
+///
+/// `as` is followed by the writer method's return type and the function in `handle` that produces
+/// it.
 macro_rules! operations {
     ([$($generics:tt)*] $collection:ty {
         $(
@@ -73,22 +76,24 @@ macro_rules! operations {
                 $(#[$doc])*
                 ///
                 /// # Errors
-                /// [`WriteError`](crate::collections::WriteError).
+                /// Fails under the same conditions as [`commit`](Self::commit). The write may have
+                /// been applied unless the error [is a
+                /// rejection](crate::collections::WriteError::is_rejected).
                 ///
                 /// # Cancel safety
                 /// If the future is dropped, the write may still be applied, at most once.
                 pub async fn $name(&self, $($argument: $type),*) -> $given {
                     let mut batch = crate::collections::kinds::Batch::<$collection>::new();
-                    let ticket = batch.$name($($argument),*);
+                    let result = batch.$name($($argument),*);
                     let committed = self.opened().commit(batch.operations);
-                    crate::collections::handle::$give(committed.await, &ticket)
+                    crate::collections::handle::$give(committed.await, &result)
                 }
             )*
         }
     };
 }
 
-/// Makes [`operations`] that are always carried out.
+/// Defines unconditional [`operations`].
 macro_rules! writes {
     ([$($generics:tt)*] $collection:ty {
         $(
@@ -106,8 +111,8 @@ macro_rules! writes {
     };
 }
 
-/// Makes [`operations`] that change something only where it is as the caller expects. The loser is told by an `Err` of its own, so that the
-/// compiler warns a caller that looks at neither.
+/// Defines conditional [`operations`]. A mismatch is reported as a nested `Err`, so that the
+/// compiler warns a caller that ignores the result.
 macro_rules! exchanges {
     ([$($generics:tt)*] $collection:ty {
         $(

@@ -1,4 +1,4 @@
-//! Reads and writes of a `Set`.
+//! The read and write methods of `Set`.
 
 use std::borrow::Borrow;
 
@@ -8,28 +8,36 @@ use super::handle::{Reader, Writer};
 use super::roles::{roles, writes};
 use crate::collections::kinds::Set;
 
-/// Reads a [`Set`].
+/// A read-only handle to a [`Set`].
 pub type SetReader<T> = Reader<Set<T>>;
 
-/// Reads and writes a [`Set`].
+/// A read-write handle to a [`Set`].
 pub type SetWriter<T> = Writer<Set<T>>;
 
 roles!([T: Key] Set<T>);
 
 impl<T: Key> Reader<Set<T>> {
-    /// How many items there are. O(1).
+    /// Returns the number of items. O(1).
     #[must_use]
     pub fn len(&self) -> usize {
         self.view().len()
     }
 
-    /// Whether there is none. O(1).
+    /// Returns whether the set has no items. O(1).
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.view().is_empty()
     }
 
-    /// Whether the item is in the set. O(log n).
+    /// Returns whether the local replica contains `item`. O(log n).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::SetWriter;
+    /// # async fn example(users: SetWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
+    /// let is_registered = users.contains("alice");
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn contains<Q: Ord + ?Sized>(&self, item: &Q) -> bool
     where
@@ -38,14 +46,16 @@ impl<T: Key> Reader<Set<T>> {
         self.view().contains(item)
     }
 
-    /// Whether all items that this set has now are in the other set now. O(n) at most.
+    /// Returns whether `other` currently contains every item of this set. O(n) at most.
     #[must_use]
     pub fn is_subset(&self, other: &Self) -> bool {
         self.view().is_subset(&other.view())
     }
 
-    /// All items as they are now, ascending, cloned as they come. Begins with a pointer for
-    /// each 16 of them, and holds on to these contents; a [`view`](Self::view) gives references instead.
+    /// Returns an iterator over a snapshot of the items, in ascending order.
+    ///
+    /// Items are cloned lazily, and the iterator keeps the snapshot alive. Creating the iterator
+    /// copies one pointer per 16 items. Use a [`view`](Self::view) to iterate by reference.
     #[must_use]
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = T> + use<T> {
         self.view().contents().into_iter()
@@ -53,20 +63,39 @@ impl<T: Key> Reader<Set<T>> {
 }
 
 writes!([T: Key] Set<T> {
-    /// Puts an item, and gives whether it is new. O(log n).
+    /// Inserts an item and returns whether it is new. O(log n).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::SetWriter;
+    /// # async fn example(users: SetWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
+    /// if !users.insert("alice".to_owned()).await?.output {
+    ///     println!("the name is taken");
+    /// }
+    /// # Ok(()) }
+    /// ```
     fn insert(item: T) -> bool = Operation::Insert(AnyKey::new(item));
 
-    /// Puts items, as one, and gives how many of them are new. O(log n) each.
+    /// Inserts several items atomically and returns the number of new items. O(log n) per item.
     fn extend(items: impl IntoIterator<Item = T>) -> u64 =
         Operation::Extend(items.into_iter().map(AnyKey::new).collect());
 
-    /// Removes an item, and gives whether it was there. O(log n).
+    /// Removes an item and returns whether it was present. O(log n).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::SetWriter;
+    /// # async fn example(users: SetWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
+    /// users.remove("alice".to_owned()).await?;
+    /// # Ok(()) }
+    /// ```
     fn remove(item: T) -> bool = Operation::Remove(AnyKey::new(item));
 
-    /// Removes items, as one, and gives how many of them were there. O(log n) each.
+    /// Removes several items atomically and returns the number that were present. O(log n) per
+    /// item.
     fn remove_many(items: impl IntoIterator<Item = T>) -> u64 =
         Operation::RemoveMany(items.into_iter().map(AnyKey::new).collect());
 
-    /// Removes all, and gives how many there were. O(1) for who asks.
+    /// Removes all items and returns their number. O(1) for the caller.
     fn clear() -> u64 = Operation::Clear;
 });

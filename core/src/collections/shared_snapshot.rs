@@ -1,11 +1,12 @@
-//! Where the member of a collection and the handles of its node meet.
+//! Shares the contents of a collection between its member and the handles on its node.
 //!
-//! Contents are persistent structures. Whatever shares a part of them makes the next write to that
-//! part copy it, which costs several times what the write does. So nobody is given a share who has
-//! not asked: between two commands the member's machine lies here, and the first who looks makes
-//! the [view](Seen) that all share until the next command. While commands are applied the member
-//! has the machine. A reader that looks then is given the view that was made before, if somebody has made
-//! one, and else waits until the machine is back.
+//! Contents are persistent data structures. If a part is shared, the next write to it must copy it,
+//! which costs several times as much as the write. Views are therefore created only on demand.
+//!
+//! Between commands, the member's state machine is stored here. The first reader creates the
+//! [view](Seen) that all readers share until the next command. While commands are being applied,
+//! the member holds the state machine. A reader then receives the existing view if there is one,
+//! and otherwise blocks until the state machine is returned.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
@@ -16,32 +17,32 @@ use smalti_consensus::Version;
 use super::view::Seen;
 use crate::task::watched::Watched;
 
-/// The contents of a collection, for all handles of a node.
+/// The published contents of a collection, shared by all handles on a node.
 pub(super) struct SharedSnapshot {
     place: Mutex<Place>,
-    /// The machine is back, and somebody waits for it.
+    /// Notifies blocked readers when the state machine is returned.
     back: Condvar,
-    /// How often contents were shown.
+    /// The number of times that contents have been published.
     shown: Arc<Watched<u64>>,
 }
 
-/// The contents and what is known of them, behind the lock.
+/// The lock-protected state of a `SharedSnapshot`.
 pub(super) struct Place {
-    /// `None` while commands are applied.
+    /// The state machine, or `None` while commands are being applied.
     machine: Option<Box<Machine>>,
-    /// What is shown is all up to here.
+    /// The version of the published contents.
     version: Option<Version>,
-    /// What the collection is written by, as far as is shown.
+    /// The schemas of the published contents.
     schemas: Arc<Schemas>,
-    /// What is shown, once somebody has looked.
+    /// The view of the published contents, once a reader has requested it.
     view: Option<Seen>,
     shown: u64,
-    /// How many wait for the machine.
+    /// The number of readers that are blocked until the state machine is returned.
     waiting: usize,
 }
 
 impl SharedSnapshot {
-    /// One that shows the contents of a machine to which nothing was applied yet.
+    /// Creates a shared snapshot that publishes an empty state machine.
     pub(super) fn new(machine: Machine) -> Self {
         Self {
             place: Mutex::new(Place {
@@ -57,21 +58,23 @@ impl SharedSnapshot {
         }
     }
 
-    // ---- The member ----
+    // Methods for the member.
 
-    /// Takes the machine, to apply something to it. Reads see what was shown before until the next is.
+    /// Takes the state machine in order to apply commands. Reads see the previous contents until
+    /// the next publication.
     ///
-    /// Where that may take long, `leave_view` lets them do so without waiting.
+    /// If `leave_view` is set, a view is created first, so that reads do not block during a long
+    /// command.
     pub(super) fn take(&self, leave_view: bool) -> Box<Machine> {
         let mut place = self.lock();
         if leave_view {
             place.view();
         }
         let machine = place.machine.take();
-        machine.expect("the one member that takes it has brought it back")
+        machine.expect("the member returns the state machine before taking it again")
     }
 
-    /// Shows the contents of `machine`, which are at `version`, and wakes all who wait for others.
+    /// Publishes the contents of `machine` at `version`, and wakes all waiters.
     pub(super) fn show(&self, machine: Box<Machine>, version: Option<Version>) {
         let mut place = self.lock();
         place.version = version;
@@ -79,15 +82,16 @@ impl SharedSnapshot {
         if !Arc::ptr_eq(&place.schemas, machine.schemas()) {
             place.schemas = machine.schemas().clone();
         }
-        // Dropped when the lock is released: there may be much that only it has kept.
+        // Drop the old view after releasing the lock, because it may be the last owner of much
+        // data.
         let former = place.view.take();
         place.machine = Some(machine);
         self.release(place);
         drop(former);
     }
 
-    /// What is shown is also what there is at `version`. Nobody is woken: contents are as they were. Where nothing was
-    /// written there is still no version.
+    /// Advances the version of the unchanged contents without waking any waiter. The version
+    /// remains `None` if nothing has been written.
     pub(super) fn pass(&self, version: Option<Version>) {
         let mut place = self.lock();
         if place.version.is_some() && version.is_some() {
@@ -98,9 +102,11 @@ impl SharedSnapshot {
         }
     }
 
-    /// Ends what is shown with the machine of a member that has failed. Where there is a view of what was shown before
-    /// the failure, that stays. Else the machine's contents take its place, with whatever the failure has left of the
-    /// command that it came from: without them reads would fall behind what was acknowledged.
+    /// Takes back the state machine of a member that has failed.
+    ///
+    /// If a view from before the failure exists, reads continue to use it. Otherwise reads use the
+    /// state machine's contents, including any partial effects of the failed command, because they
+    /// would miss acknowledged writes without them.
     pub(super) fn leave(&self, machine: Box<Machine>) {
         let mut place = self.lock();
         let of_no_use = match place.view {
@@ -120,9 +126,10 @@ impl SharedSnapshot {
         self.shown.set(shown);
     }
 
-    // ---- The handles ----
+    // Methods for the handles.
 
-    /// What is shown. Waits while commands are applied and nobody has looked since those before them.
+    /// Returns the published contents. Blocks if commands are being applied and no view has been
+    /// created since the preceding commands.
     pub(super) fn view(&self) -> Seen {
         let mut place = self.lock();
         loop {
@@ -136,24 +143,25 @@ impl SharedSnapshot {
         }
     }
 
-    /// How far what is shown has come.
+    /// Returns the version of the published contents.
     pub(super) fn version(&self) -> Option<Version> {
         self.lock().version
     }
 
-    /// What the collection is written by, as far as is shown. Waits for nothing.
+    /// Returns the schemas of the published contents, without waiting for commands.
     pub(super) fn schemas(&self) -> Arc<Schemas> {
         self.lock().schemas.clone()
     }
 
-    /// What `look` makes of the machine and its version; `None` while commands are applied, and after a failure.
+    /// Calls `look` with the state machine and its version. Returns `None` while commands are being
+    /// applied, and after a failure.
     pub(super) fn look<R>(&self, look: impl FnOnce(&Machine, Option<Version>) -> R) -> Option<R> {
         let place = self.lock();
         let machine = place.machine.as_ref()?;
         Some(look(machine, place.version))
     }
 
-    /// Changes each time contents are shown.
+    /// Returns a counter that increases whenever new contents are published.
     pub(super) const fn shown(&self) -> &Arc<Watched<u64>> {
         &self.shown
     }
@@ -164,7 +172,8 @@ impl SharedSnapshot {
 }
 
 impl Place {
-    /// What is shown; `None` while it cannot be seen.
+    /// Returns the view, creating it if necessary. Returns `None` if the member holds the state
+    /// machine and no view exists.
     fn view(&mut self) -> Option<Seen> {
         if self.view.is_none() {
             let machine = self.machine.as_ref()?;
@@ -188,7 +197,7 @@ mod tests {
 
     static CLONES: AtomicU64 = AtomicU64::new(0);
 
-    /// Counts how often values were cloned.
+    /// A value that counts its clones.
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct Counted(u64);
 
@@ -221,7 +230,7 @@ mod tests {
         assert!(matches!(outcome, Outcome::Applied(_)));
     }
 
-    /// One that shows a map with key 1 at index 1.
+    /// Creates a shared snapshot of a map to which key 1 was written at index 1.
     fn shared_snapshot() -> SharedSnapshot {
         let snapshot = SharedSnapshot::new(Machine::new::<Numbers>());
         let mut machine = snapshot.take(false);
@@ -266,7 +275,7 @@ mod tests {
         let after = snapshot.view();
         assert_eq!((before.version, after.version), (version(2), version(3)));
         assert_eq!((values(&after), snapshot.version()), (vec![10], version(3)));
-        assert_eq!(snapshot.shown().get(), 1, "there is nothing else to see");
+        assert_eq!(snapshot.shown().get(), 1, "advancing the version should not count as a publication");
     }
 
     #[test]
@@ -277,7 +286,7 @@ mod tests {
         std::thread::scope(|scope| {
             let looking = scope.spawn(|| values(&snapshot.view()));
             insert(&mut machine, 2, 2, 20);
-            // Nothing is gained by waiting longer: there is nothing to see before.
+            // Wait until the reader has blocked.
             while snapshot.lock().waiting == 0 {
                 std::thread::yield_now();
             }
@@ -322,7 +331,7 @@ mod tests {
         };
         (1..=101).for_each(write);
         let contents: Contents = snapshot.view().contents.into_collection();
-        // The view keeps what it shows.
+        // A later write does not affect the view.
         write(102);
         assert_eq!(contents.get(&2), Some(&Counted(2)));
         assert_eq!(CLONES.load(Ordering::Relaxed), 0);

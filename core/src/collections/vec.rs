@@ -1,4 +1,4 @@
-//! Reads and writes of a `Vec`.
+//! The read and write methods of `Vec`.
 
 use smalti_collections::{AnyValue, Value, VecOperation as Operation};
 
@@ -6,40 +6,48 @@ use super::handle::{Reader, Writer};
 use super::roles::{roles, writes};
 use crate::collections::kinds::Vec;
 
-/// Reads a [`Vec`].
+/// A read-only handle to a [`Vec`].
 pub type VecReader<T> = Reader<Vec<T>>;
 
-/// Reads and writes a [`Vec`].
+/// A read-write handle to a [`Vec`].
 pub type VecWriter<T> = Writer<Vec<T>>;
 
 roles!([T: Value] Vec<T>);
 
 impl<T: Value> Reader<Vec<T>> {
-    /// How many items there are. O(1).
+    /// Returns the number of items. O(1).
     #[must_use]
     pub fn len(&self) -> usize {
         self.view().len()
     }
 
-    /// Whether there is none. O(1).
+    /// Returns whether the vec has no items. O(1).
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.view().is_empty()
     }
 
-    /// The item at this place, cloned. O(log n).
+    /// Returns a clone of the item at `index` in the local replica. O(log n).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::VecWriter;
+    /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
+    /// let third: Option<String> = log.get(2);
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn get(&self, index: usize) -> Option<T> {
         self.view().get(index).cloned()
     }
 
-    /// The first item, cloned. O(log n).
+    /// Returns a clone of the first item. O(log n).
     #[must_use]
     pub fn front(&self) -> Option<T> {
         self.view().front().cloned()
     }
 
-    /// The last item, cloned. O(log n).
+    /// Returns a clone of the last item. O(log n).
     #[must_use]
     pub fn back(&self) -> Option<T> {
         self.view().back().cloned()
@@ -57,20 +65,22 @@ impl<T: Value> Reader<Vec<T>> {
         self.back()
     }
 
-    /// Whether an item equals this one. O(n).
+    /// Returns whether the vec contains an item equal to `item`. O(n).
     #[must_use]
     pub fn contains(&self, item: &T) -> bool {
         self.view().contains(item)
     }
 
-    /// The first place with an item that equals this one. O(n).
+    /// Returns the index of the first item equal to `item`. O(n).
     #[must_use]
     pub fn index_of(&self, item: &T) -> Option<usize> {
         self.view().index_of(item)
     }
 
-    /// All items as they are now, by place, cloned as they come. O(1) to begin with. Holds on to these contents; a
-    /// [`view`](Self::view) gives references instead.
+    /// Returns an iterator over a snapshot of the items, in order.
+    ///
+    /// Items are cloned lazily, and the iterator keeps the snapshot alive. Creating the iterator is
+    /// O(1). Use a [`view`](Self::view) to iterate by reference.
     #[must_use]
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = T> + use<T> {
         self.view().contents().into_iter()
@@ -78,37 +88,61 @@ impl<T: Value> Reader<Vec<T>> {
 }
 
 writes!([T: Value] Vec<T> {
-    /// Puts an item behind the last, and gives its place. O(log n).
+    /// Appends an item and returns its index. O(log n).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::VecWriter;
+    /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
+    /// let index = log.push_back("started".to_owned()).await?.output;
+    /// # Ok(()) }
+    /// ```
     fn push_back(item: T) -> usize = Operation::PushBack(AnyValue::new(item));
 
-    /// Puts an item before the first. O(log n).
+    /// Prepends an item. O(log n).
     fn push_front(item: T) -> () = Operation::PushFront(AnyValue::new(item));
 
-    /// Removes the last item, and gives it. O(log n).
+    /// Removes and returns the last item. O(log n).
     fn pop_back() -> Option<T> = Operation::PopBack;
 
-    /// Removes the first item, and gives it. O(log n).
+    /// Removes and returns the first item. O(log n).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::VecWriter;
+    /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
+    /// while let Some(line) = log.pop_front().await?.output {
+    ///     println!("{line}");
+    /// }
+    /// # Ok(()) }
+    /// ```
     fn pop_front() -> Option<T> = Operation::PopFront;
 
-    /// Puts an item at a place, that behind the last at most; those from there on move up. Fails where there is no such
-    /// place, by [`OutOfBounds`](crate::collections::WriteError::OutOfBounds). O(log n).
+    /// Inserts an item at `index`, shifting later items to the right. O(log n).
+    ///
+    /// Fails with [`OutOfBounds`](crate::collections::WriteError::OutOfBounds) if `index` is
+    /// greater than the length.
     fn insert(index: usize, item: T) -> () = Operation::Insert(index as u64, AnyValue::new(item));
 
-    /// Removes the item at a place, and gives it; those behind it move down. Fails where there is no such place, by
-    /// [`OutOfBounds`](crate::collections::WriteError::OutOfBounds). O(log n).
+    /// Removes and returns the item at `index`, shifting later items to the left. O(log n).
+    ///
+    /// Fails with [`OutOfBounds`](crate::collections::WriteError::OutOfBounds) if there is no item
+    /// at `index`.
     fn remove(index: usize) -> T = Operation::Remove(index as u64);
 
-    /// Exchanges the items at two places. Fails where there is no such place, by
-    /// [`OutOfBounds`](crate::collections::WriteError::OutOfBounds). O(log n).
+    /// Swaps the items at two indexes. O(log n).
+    ///
+    /// Fails with [`OutOfBounds`](crate::collections::WriteError::OutOfBounds) if there is no item
+    /// at either index.
     fn swap(a: usize, b: usize) -> () = Operation::Swap(a as u64, b as u64);
 
-    /// Keeps so many items, the first, and gives how many were removed. O(log n).
+    /// Shortens the vec to `len` items and returns the number of removed items. O(log n).
     fn truncate(len: usize) -> u64 = Operation::Truncate(len as u64);
 
-    /// Puts items behind the last, as one, and gives the place of the first of them. O(log n) each.
+    /// Appends several items atomically and returns the index of the first. O(log n) per item.
     fn extend(items: impl IntoIterator<Item = T>) -> usize =
         Operation::Extend(items.into_iter().map(AnyValue::new).collect());
 
-    /// Removes all, and gives how many there were. O(1) for who asks.
+    /// Removes all items and returns their number. O(1) for the caller.
     fn clear() -> u64 = Operation::Clear;
 });

@@ -1,4 +1,4 @@
-//! The contents of a collection at one moment.
+//! Snapshots of a collection's contents.
 
 use std::fmt;
 use std::ops::Deref;
@@ -6,18 +6,29 @@ use std::ops::Deref;
 use smalti_collections::{Collection, Frozen, Machine};
 use smalti_consensus::Version;
 
-/// The contents of a collection at one moment, unmoved by later writes. A clone costs nothing to speak of.
+/// An immutable snapshot of a collection and its version. Cloning a view is cheap.
 ///
-/// It reads like the collection's own type, for example [`Map`](crate::collections::Map), which it
-/// dereferences to. It shares its structure with the present contents: the first write after it to each part of them
-/// copies that part.
+/// A view dereferences to the collection type, such as [`Map`](crate::collections::Map). The view
+/// shares its structure with the live contents, so the first later write to each part copies that
+/// part.
+///
+/// # Examples
+/// ```no_run
+/// # use smalti::collections::MapWriter;
+/// # async fn example(prices: MapWriter<String, u64>)
+/// # -> Result<(), Box<dyn std::error::Error>> {
+/// let view = prices.view();
+/// let total: u64 = view.values().sum();
+/// println!("total at {:?}: {total}", view.version());
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct View<C: Collection> {
     contents: C,
     version: Option<Version>,
 }
 
-/// The contents of a [`View`] of any element types.
+/// A type-erased [`View`].
 #[derive(Clone)]
 pub(crate) struct Seen {
     pub(crate) contents: Frozen,
@@ -25,7 +36,7 @@ pub(crate) struct Seen {
 }
 
 impl Seen {
-    /// What `machine` holds, which is at `version`.
+    /// Creates a view of the visible contents of `machine`, which is at `version`.
     pub(super) fn of(machine: &Machine, version: Option<Version>) -> Self {
         Self {
             contents: machine.visible(),
@@ -35,7 +46,7 @@ impl Seen {
 }
 
 impl<C: Collection> View<C> {
-    /// A view of these contents, which are such a collection's.
+    /// Converts a type-erased view, which must belong to a collection of type `C`.
     pub(super) fn of(seen: Seen) -> Self {
         Self {
             contents: seen.contents.into_collection(),
@@ -43,14 +54,13 @@ impl<C: Collection> View<C> {
         }
     }
 
-    /// Where in the history of the collection it is: all up to here is in it. `None` before anything was written, as far as
-    /// this node knows.
+    /// Returns the version of the snapshot, or `None` if this node had not applied any write.
     #[must_use]
     pub fn version(&self) -> Option<Version> {
         self.version
     }
 
-    /// The contents as a value of their own. O(1).
+    /// Returns the contents as an owned value. O(1).
     #[must_use]
     pub fn contents(&self) -> C {
         self.contents.clone()

@@ -22,10 +22,21 @@ use crate::task::watched::{Edge, Watched, outcome};
 ///
 /// # Errors
 /// If the collection has stopped on this node, a condition that is not met resolves to [`Stopped`].
+///
+/// # Examples
+/// ```no_run
+/// # use smalti::collections::MapWriter;
+/// # async fn example(prices: MapWriter<String, u64>)
+/// # -> Result<(), Box<dyn std::error::Error>> {
+/// let written = prices.insert("bread".to_owned(), 310).await?;
+/// // Any node can wait for this version.
+/// prices.when().reaches(written.version).await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct When<C: Collection> {
     group: groups::When,
-    /// Changes each time contents are shown.
+    /// A counter that increases whenever new contents are published.
     shown: Arc<Watched<u64>>,
     collection: PhantomData<fn() -> C>,
 }
@@ -39,43 +50,67 @@ impl<C: Collection> When<C> {
         }
     }
 
-    /// This node knows the leader of the collection's group, and reads see all that was acknowledged anywhere before the node
-    /// heard that leader: from then on they are as fresh as what comes from it, and writes are taken. The leader may have been
-    /// deposed since: [`Reader::online`](super::Reader::online) waits for all that was acknowledged before it was called.
+    /// Waits until this node knows the leader and has caught up with it.
+    ///
+    /// Reads then see every write that was acknowledged before this node heard from that leader,
+    /// and writes are accepted. The leader may have been deposed since. To see every write that was
+    /// acknowledged before a call, use [`Reader::online`](super::Reader::online).
     pub fn online(&self) -> Condition {
         self.group.online()
     }
 
-    /// The contrary of [`online`](Self::online).
+    /// Waits until this node is not [online](Self::online).
     pub fn offline(&self) -> Condition {
         self.group.offline()
     }
 
-    /// This node may be stopped now, and the others go on without it: see [groups](crate::groups::When::safe_to_stop).
+    /// Waits until this node can be stopped without making the collection unavailable. See
+    /// [groups](crate::groups::When::safe_to_stop).
     pub fn safe_to_stop(&self) -> Condition {
         self.group.safe_to_stop()
     }
 
-    /// The collection has lost its quorum: so many writers are missing that nothing can be written.
-    /// [`Reader::missing_writers`](super::Reader::missing_writers) says who, and [`Writer::recover`](super::Writer::recover) what
-    /// can be done.
+    /// Waits until the collection has lost quorum, so that writes cannot be committed.
+    ///
+    /// [`Reader::missing_writers`](super::Reader::missing_writers) lists the unreachable writers,
+    /// and [`Writer::recover`](super::Writer::recover) forces a recovery without them.
     pub fn quorum_lost(&self) -> Condition {
         self.group.quorum_lost()
     }
 
-    /// This node has come to another generation of the collection, once more than when this was called:
-    /// [`Reader::take_generation_changes`](super::Reader::take_generation_changes) says how.
+    /// Waits for the next generation change after this call, which follows a recovery or a split
+    /// brain.
+    ///
+    /// [`Reader::take_generation_changes`](super::Reader::take_generation_changes) returns the
+    /// details.
     pub fn generation_changed(&self) -> Condition {
         self.group.generation_changed()
     }
 
-    /// All up to `version`, which a write or a [view](super::View::version) on any node has given, is seen by reads on this
-    /// node. Never true where that part of the history was [discarded](crate::groups::GroupEvent::Discarded).
+    /// Waits until local reads include `version`, which comes from a write or a
+    /// [view](super::View::version) on any node.
+    ///
+    /// The condition is never met if that version was
+    /// [discarded](crate::groups::GroupEvent::Discarded).
     pub fn reaches(&self, version: impl Into<Version>) -> Condition {
         self.group.reaches(version)
     }
 
-    /// More was written than this node has now. It completes again each time more was written since it did.
+    /// Waits until this node applies a write after this call.
+    ///
+    /// The future can be awaited repeatedly, and completes each time there are further writes.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut updated = prices.when().updated();
+    /// while (&mut updated).await.is_ok() {
+    ///     println!("{} prices", prices.len());
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub fn updated(&self) -> Updated<C> {
         Updated {
             seen: self.shown.get(),
@@ -92,7 +127,7 @@ impl<C: Collection> fmt::Debug for When<C> {
     }
 }
 
-/// Completes when more was written, or the collection stops. See [`When::updated`].
+/// A future that completes when a write is applied or the collection stops. See [`When::updated`].
 #[must_use = "a condition does nothing unless it is awaited"]
 pub struct Updated<C: Collection> {
     seen: u64,

@@ -1,4 +1,4 @@
-//! Where peers were last known to be.
+//! The last known addresses of peers.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,13 +9,14 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::wire::{HostAddr, PeerAddr};
 use tokio::sync::Notify;
 
-/// Addresses kept for one peer of each origin.
+/// The maximum number of announced addresses that are stored per peer.
 const ADDRESSES_PER_PEER_MAX: usize = 8;
 
-/// Peers kept. Beyond it some peer is forgotten for each new one; a later dial of it names its addresses again.
+/// The maximum number of peers. If the book is full, each new peer evicts an arbitrary one, whose
+/// addresses are added again by its next dial.
 const PEERS_MAX: usize = 65_536;
 
-/// Where peers were last known to be, by what they say and by what was seen.
+/// The last known addresses of peers, both announced and observed.
 #[derive(Default)]
 pub(crate) struct AddressBook {
     peers: Mutex<BTreeMap<PeerId, Known>>,
@@ -24,18 +25,19 @@ pub(crate) struct AddressBook {
 
 #[derive(Default)]
 struct Known {
-    /// Where an authenticated connection came from: the likeliest to work.
+    /// The source address of an authenticated connection, which is the most likely to work.
     observed: Option<SocketAddr>,
-    /// What users and peers have named.
+    /// The addresses that the application or the peer has provided.
     named: Vec<SocketAddr>,
-    /// Where relays see it.
+    /// The peer's public address, as observed by its relays.
     seen: Option<SocketAddr>,
-    /// The names of hosts that users have given.
+    /// The host names that the application has provided.
     hosts: Vec<HostAddr>,
 }
 
 impl AddressBook {
-    /// Takes note of what `peer` names. What it does not name stays.
+    /// Stores the addresses and host names of `peer`. An empty list leaves the stored list
+    /// unchanged.
     pub(crate) fn learn(&self, peer: &PeerAddr) {
         if !peer.addresses.is_empty() {
             self.name(peer.id, &peer.addresses);
@@ -45,7 +47,7 @@ impl AddressBook {
         }
     }
 
-    /// Replaces the addresses that are named of `peer`.
+    /// Replaces the announced addresses of `peer`.
     pub(crate) fn name(&self, peer: PeerId, addresses: &[SocketAddr]) {
         self.with(peer, |known| {
             known.named.clear();
@@ -55,22 +57,22 @@ impl AddressBook {
         });
     }
 
-    /// Notes where the relays of `peer` see it.
+    /// Sets the public address of `peer`, as observed by its relays.
     pub(crate) fn seen_at(&self, peer: PeerId, address: Option<SocketAddr>) {
         self.with(peer, |known| known.seen = address);
     }
 
-    /// Notes where an authenticated connection of `peer` came from.
+    /// Records the source address of an authenticated connection from `peer`.
     pub(crate) fn observe(&self, peer: PeerId, address: SocketAddr) {
         self.with(peer, |known| known.observed = Some(address));
     }
 
-    /// Drops what is known of `peer`.
+    /// Removes all addresses of `peer`.
     pub(crate) fn forget(&self, peer: PeerId) {
         self.lock().remove(&peer);
     }
 
-    /// Where to try to reach `peer`, the likeliest first.
+    /// Returns the addresses of `peer`, ordered from most to least likely to work.
     pub(crate) fn addresses(&self, peer: PeerId) -> Vec<SocketAddr> {
         let book = self.lock();
         let Some(known) = book.get(&peer) else {
@@ -83,7 +85,8 @@ impl AddressBook {
                 .iter()
                 .filter(|named| Some(**named) != known.observed),
         );
-        // Last: where the peer is in this node's own network its router may not lead there.
+        // Try the public address last, because a NAT without hairpinning does not route it from
+        // inside the same network.
         addresses.extend(known.seen.filter(|seen| !addresses.contains(seen)));
         addresses
     }
@@ -105,7 +108,7 @@ impl AddressBook {
         }
     }
 
-    /// The names of hosts where `peer` may be too.
+    /// Returns the host names of `peer`.
     pub(crate) fn hosts(&self, peer: PeerId) -> Vec<HostAddr> {
         let book = self.lock();
         book.get(&peer)
@@ -115,7 +118,7 @@ impl AddressBook {
     fn with(&self, peer: PeerId, change: impl FnOnce(&mut Known)) {
         let mut book = self.lock();
         if book.len() >= PEERS_MAX && !book.contains_key(&peer) {
-            // Ids are random, so the first is as good as any.
+            // Ids are random, so evicting the first one evicts an arbitrary peer.
             book.pop_first();
         }
         change(book.entry(peer).or_default());

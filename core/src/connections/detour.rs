@@ -1,4 +1,4 @@
-//! Reaching a peer through a relay where it cannot be dialled.
+//! Falls back to a relayed path if a peer cannot be dialled directly.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -14,27 +14,28 @@ use tokio::sync::oneshot;
 use super::{Connections, LinkError};
 use crate::runtime::Connection;
 
-/// How long a peer is dialled before a relay is asked too. Where none leads to it, they are asked again each time that the time has doubled.
+/// The delay after which a dial also tries the peer's relays. If that fails, the relays are retried
+/// with exponential backoff.
 const RELAY_AFTER: Duration = Duration::from_millis(500);
 
-/// Asks for an address by which `peer` can be reached through a relay.
+/// A request for a synthetic address through which `peer` can be reached using a relay.
 pub(crate) struct Detour {
     pub(crate) peer: PeerId,
     pub(crate) answer: oneshot::Sender<Option<SocketAddr>>,
 }
 
-/// How a peer is reached that this node is connected with.
+/// The network path of a connection to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PeerPath {
-    /// Straight, at this address.
+    /// A direct path to this address.
     Direct(SocketAddr),
-    /// Through a relay, until there is a straight way.
+    /// A path through a relay, which is used until hole punching establishes a direct path.
     Relayed,
 }
 
 impl Connections {
-    /// How `peer` is reached; `None` where there is no connection.
+    /// Returns the path to `peer`, or `None` if there is no connection.
     pub(crate) fn path_to(&self, peer: PeerId) -> Option<PeerPath> {
         let address = {
             let table = self.table();
@@ -77,7 +78,7 @@ impl Connections {
         }
     }
 
-    /// Dials `peer` where it is, and through a relay where that takes long or fails.
+    /// Dials `peer` directly, and also through a relay if the direct dial is slow or fails.
     async fn connect_by_any_way(
         &self,
         peer: PeerId,
@@ -86,7 +87,8 @@ impl Connections {
         let mut addresses = self.0.addresses.addresses(peer);
         let hosts = self.0.addresses.hosts(peer);
         if protocol == RELAY_ALPN {
-            // A relay tells others where it sees its nodes, so they must come to it straight.
+            // A relay reports its clients' source addresses to other nodes, so clients must connect
+            // to it directly.
             addresses.retain(|address| !is_made_up(address));
             return self.connect(Some(peer), addresses, &hosts, protocol).await;
         }
@@ -94,7 +96,8 @@ impl Connections {
         let runtime = self.tasks().runtime();
         let mut patience = RELAY_AFTER;
         let mut has_asked = false;
-        // A peer that has just started may name its relays only later, so they are asked for again while it is dialled.
+        // A peer that has just started may announce its relays later, so retry them while the
+        // direct dial is in progress.
         loop {
             crate::select! {
                 connected = straight.as_mut() => return match connected {
@@ -106,7 +109,7 @@ impl Connections {
             let mut relayed = pin!(self.connect_by_relay(peer, protocol));
             crate::select! {
                 connected = straight.as_mut() => return match connected {
-                    // Later tries do not make the dial last longer.
+                    // Only the first relay attempt may extend the dial.
                     Err(error) if !has_asked => relayed.await.ok_or(error),
                     connected => connected,
                 },
@@ -120,7 +123,8 @@ impl Connections {
         }
     }
 
-    /// `None` where no relay of the peer answers, or the peer does not answer there.
+    /// Dials `peer` through a relay. Returns `None` if none of its relays responds, or if the peer
+    /// does not respond through the relay.
     async fn connect_by_relay(&self, peer: PeerId, protocol: Alpn) -> Option<Arc<dyn Connection>> {
         let (answer, address) = oneshot::channel();
         self.0.detours.send(Detour { peer, answer }).ok()?;

@@ -1,76 +1,77 @@
-//! Why a link to a peer is not to be had, or ended.
+//! The errors of links to peers.
 
 use smalti_base::id::PeerId;
 use smalti_base::wire::{CloseCode, DecodeError, FrameError, HelloError};
 
 use crate::runtime::{ConnectionError, DialError, StreamError};
 
-/// A link to a peer cannot be opened, or has ended.
+/// An error that prevented a link to a peer from opening, or that ended the link.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LinkError {
-    /// The peer cannot be reached.
+    /// The peer could not be reached.
     #[error(transparent)]
     Dial(#[from] DialError),
-    /// The peer answers, and refuses this node.
+    /// The peer rejected the connection.
     #[error("peer {peer} refuses this node: {code}{}{reason}", if reason.is_empty() { "" } else { ": " })]
     Refused {
         /// The peer.
         peer: PeerId,
-        /// Its code.
+        /// The close code that the peer sent.
         code: CloseCode,
-        /// Its words.
+        /// The reason that the peer sent, which may be empty.
         reason: String,
     },
-    /// This node refuses the peer.
+    /// This node rejected the peer's handshake.
     #[error("peer {peer} is refused: {error}")]
     Hello {
         /// The peer.
         peer: PeerId,
-        /// Why.
+        /// The reason for the rejection.
         error: Box<HelloError>,
     },
-    /// The peer is connected but does not say who it is in time.
-    #[error("peer {peer} is connected but does not say hello")]
+    /// The peer connected but did not complete the handshake in time.
+    #[error("handshake with peer {peer} timed out")]
     HelloTimeout {
         /// The peer.
         peer: PeerId,
     },
-    /// A peer without an id was dialled, and the network has no secret that could vouch for it.
-    #[error("whoever answers cannot prove that it belongs to the network, which has no secret")]
+    /// A peer without an id was dialled, but the network has no secret with which to authenticate
+    /// it.
+    #[error("a peer without an id cannot be authenticated, because the network has no secret")]
     Unproved,
     /// The peer is this node.
     #[error("the peer is this node itself")]
     LocalPeer,
-    /// The peer admits this node and closes the connection again, time after time.
+    /// The peer repeatedly admitted this node and then closed the connection.
     #[error("peer {peer} closes every connection right after admitting this node")]
     Unstable {
         /// The peer.
         peer: PeerId,
     },
-    /// The peer has ended the link without an answer.
-    #[error("peer {peer} does not answer the question")]
+    /// The peer closed the link without a valid response.
+    #[error("peer {peer} did not respond to the request")]
     Unanswered {
         /// The peer.
         peer: PeerId,
     },
-    /// The stream has ended.
+    /// The stream was reset, stopped or lost.
     #[error(transparent)]
     Stream(#[from] StreamError),
-    /// The connection has ended.
+    /// The connection was closed or lost.
     #[error(transparent)]
     Connection(#[from] ConnectionError),
-    /// A frame is too long or cannot be encoded.
+    /// A frame exceeds the maximum size or cannot be encoded.
     #[error(transparent)]
     Frame(#[from] FrameError),
-    /// A frame of the peer is not a message of the protocol.
-    #[error("the peer breaks the protocol: {0}")]
+    /// A frame from the peer cannot be decoded.
+    #[error("protocol violation: {0}")]
     Decode(#[from] DecodeError),
-    /// The peer has finished the stream within a frame.
-    #[error("the peer breaks the protocol: the stream ends within a frame")]
+    /// The peer finished the stream in the middle of a frame.
+    #[error("protocol violation: the stream ends within a frame")]
     Truncated,
-    /// The peer says what the protocol does not allow.
-    #[error("the peer breaks the protocol: {0}")]
+    /// The peer violated the protocol.
+    #[error("protocol violation: {0}")]
     Violation(String),
     /// This node is shutting down.
     #[error("this node is shutting down")]
@@ -78,7 +79,7 @@ pub enum LinkError {
 }
 
 impl LinkError {
-    /// The code with which a connection is closed because of this error.
+    /// Returns the code with which a connection is closed because of this error.
     #[must_use]
     pub const fn close_code(&self) -> CloseCode {
         match self {

@@ -1,4 +1,4 @@
-//! Frames on the halves of a stream.
+//! Reads and writes length-prefixed frames on a stream.
 
 use std::future::poll_fn;
 use std::task::{Context, Poll};
@@ -8,7 +8,7 @@ use smalti_base::wire::{Chunks, CloseCode, FrameBuffer, FrameError};
 
 use crate::runtime::{RecvStream, SendStream, StreamError};
 
-/// How much is taken from a stream at a time, in bytes.
+/// The maximum size of one read from a stream, in bytes.
 const READ_LEN: usize = 64 * 1_024;
 
 /// The size of a read before a request has been accepted, in bytes.
@@ -22,7 +22,7 @@ pub(crate) struct FrameReader {
     ended: bool,
 }
 
-/// No more frames come from a stream.
+/// An error that ends the reading of frames from a stream.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FrameReadError {
     #[error(transparent)]
@@ -43,12 +43,12 @@ impl FrameReader {
         }
     }
 
-    /// Frames that begin from now on may be so long.
+    /// Sets the maximum length of frames that have not started yet.
     pub(crate) const fn set_len_max(&mut self, frame_len_max: usize) {
         self.frames.set_len_max(frame_len_max);
     }
 
-    /// The next frame, or `None` at the end of the stream.
+    /// Polls for the next frame. Returns `None` at the end of the stream.
     pub(crate) fn poll_next(
         &mut self,
         cx: &mut Context<'_>,
@@ -56,7 +56,8 @@ impl FrameReader {
         self.poll_by(cx, READ_LEN, FrameBuffer::next_frame)
     }
 
-    /// Like [`poll_next`](Self::poll_next), but reads little beyond the end of the frame.
+    /// Polls for the next frame like [`poll_next`](Self::poll_next), but reads little beyond the
+    /// end of the frame.
     pub(crate) fn poll_first(
         &mut self,
         cx: &mut Context<'_>,
@@ -69,7 +70,7 @@ impl FrameReader {
         self.frames.len()
     }
 
-    /// The same in the chunks that it has arrived in.
+    /// Polls for the next frame, and returns it in the chunks in which it arrived.
     pub(crate) fn poll_next_in_chunks(
         &mut self,
         cx: &mut Context<'_>,
@@ -107,7 +108,7 @@ impl FrameReader {
         }
     }
 
-    /// The next frame, or `None` at the end of the stream. Cancellation safe.
+    /// Returns the next frame, or `None` at the end of the stream. Cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, FrameReadError> {
         poll_fn(|cx| self.poll_next(cx)).await
     }
@@ -117,8 +118,8 @@ impl FrameReader {
     }
 }
 
-/// Writes all of `bytes`, and takes from it what was written, so that nothing is lost or sent twice when
-/// the future is dropped and another continues.
+/// Writes all of `bytes`. Written bytes are removed from `bytes`, so a cancelled write can be
+/// resumed without loss or duplication.
 pub(crate) async fn write_all(
     stream: &mut Box<dyn SendStream>,
     bytes: &mut Bytes,
@@ -126,8 +127,9 @@ pub(crate) async fn write_all(
     write_chunks(stream, std::slice::from_mut(bytes), |_| ()).await
 }
 
-/// Like [`write_all`], for bytes in several chunks. None is copied.
-/// Tells `moved` how many bytes the transport takes, whenever it takes some.
+/// Writes all of `chunks` without copying them, like [`write_all`].
+///
+/// Calls `moved` with the number of bytes each time the transport accepts some.
 pub(crate) async fn write_chunks(
     stream: &mut Box<dyn SendStream>,
     mut chunks: &mut [Bytes],

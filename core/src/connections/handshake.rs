@@ -1,4 +1,4 @@
-//! The exchange of hellos, at both ends.
+//! The handshake in which both ends of a connection exchange hellos.
 
 use std::sync::Arc;
 
@@ -13,25 +13,25 @@ use super::LinkError;
 use crate::connections::framed::{FrameReadError, FrameReader, write_all};
 use crate::runtime::{BiStream, Connection, ConnectionError, SendStream, StreamError};
 
-/// The identity that this node proves to its peers, and the secrets by which it lets them in.
+/// The identity that this node proves to its peers, and the secrets with which it admits them.
 pub(crate) struct LocalIdentity {
     pub(crate) peer: PeerId,
     pub(crate) network: NetworkId,
     pub(crate) incarnation: Incarnation,
-    /// Those that it accepts. It proves the first to whoever it dials.
+    /// The secrets that this node accepts. When it dials, it proves the first one.
     pub(crate) secrets: Vec<NetworkSecret>,
 }
 
-/// What a peer's hello says.
+/// The content of a peer's validated hello.
 #[derive(Clone, Copy)]
 pub(super) struct Greeted {
     pub(super) incarnation: Incarnation,
 }
 
-/// Says hello on the first stream of a connection and judges the peer's.
+/// Sends a hello on the first stream of a connection, and validates the peer's hello.
 ///
-/// The dialer speaks first; it is admitted once it has the acceptor's answer, because the handshake of TLS
-/// 1.3 alone does not tell it. The acceptor answers only a hello that it accepts.
+/// The dialer sends first. It considers itself admitted only after the acceptor's response, because
+/// the TLS 1.3 handshake alone does not confirm that. The acceptor responds only to a valid hello.
 pub(super) async fn exchange(
     connection: &Arc<dyn Connection>,
     local: &LocalIdentity,
@@ -70,9 +70,11 @@ async fn run(
         }
         Side::Acceptor => {
             let (greeted, proved) = hear(&mut frames, connection, &context, local).await?;
-            // The new limits travel with the hello, so the dialer need not wait for them.
+            // The new transport limits are sent with the hello, so the dialer need not wait for
+            // them.
             connection.admit();
-            // The dialer may not know the others yet.
+            // Respond with the secret that the dialer proved, because it may not know the other
+            // secrets yet.
             say(&mut send, side, &context, local, proved).await?;
             Ok(greeted)
         }

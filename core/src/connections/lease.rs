@@ -1,4 +1,4 @@
-//! Connections that live as long as they are used.
+//! Reference counting that keeps a connection open while it is in use.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,22 +14,22 @@ use crate::runtime::Connection;
 use crate::task::{Tasks, warn_limited};
 use crate::watch;
 
-/// How long an unused connection is kept, in case that it is needed again.
+/// How long an unused connection stays open for reuse.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a connection that another has replaced is kept after its last use: the peer may have begun a
-/// stream on it before it knew.
+/// How long a replaced connection stays open after its last use. The peer may have opened a stream
+/// on it before learning of the replacement.
 const RETIRED_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A connection whose peer is admitted.
 pub(crate) struct Admitted {
     connection: Arc<dyn Connection>,
     greeted: Greeted,
-    /// How many links and the like use it.
+    /// The number of guards that keep the connection open.
     uses: watch::Sender<usize>,
-    /// Another connection takes its place: it ends with its last use.
+    /// Whether the connection has been replaced, and closes after its last use.
     retired: AtomicBool,
-    /// How often peers have broken a protocol, over all connections of the node.
+    /// The number of protocol violations on all connections of the node.
     violations: Arc<AtomicU64>,
     tasks: Tasks,
 }
@@ -72,10 +72,10 @@ impl Admitted {
         *self.uses.borrow() > 0
     }
 
-    /// Lets it end with its last use.
+    /// Marks the connection as replaced, so that it closes after its last use.
     pub(super) fn retire(&self) {
         self.retired.store(true, Ordering::Relaxed);
-        // Wakes `unused`, which then no longer waits for another use.
+        // Wake `unused`, so that it switches to the shorter timeout.
         self.uses.send_modify(|_| ());
     }
 
@@ -83,8 +83,8 @@ impl Admitted {
         self.retired.load(Ordering::Relaxed)
     }
 
-    /// Completes when nobody has used the connection for [`IDLE_TIMEOUT`], or for [`RETIRED_TIMEOUT`] where
-    /// another has replaced it. Gives the code to close it with.
+    /// Waits until the connection has been unused for [`IDLE_TIMEOUT`], or for [`RETIRED_TIMEOUT`]
+    /// if it has been replaced. Returns the close code.
     pub(super) async fn unused(&self, tasks: &Tasks) -> CloseCode {
         let mut uses = self.uses.subscribe();
         loop {
@@ -106,7 +106,7 @@ impl Admitted {
     }
 }
 
-/// Keeps a connection open.
+/// A guard that keeps a connection open.
 pub(crate) struct Lease(Arc<Admitted>);
 
 impl Lease {
@@ -114,12 +114,12 @@ impl Lease {
         &self.0.connection
     }
 
-    /// The peer's run, by its hello.
+    /// Returns the peer's incarnation from its hello.
     pub(crate) fn incarnation(&self) -> Incarnation {
         self.0.greeted.incarnation
     }
 
-    /// Closes the connection of a peer that has broken the protocol, and counts it.
+    /// Counts and logs a protocol violation by the peer, and closes the connection.
     pub(crate) fn report_violation(&self, error: &LinkError) {
         let connection = self.connection();
         self.0.violations.fetch_add(1, Ordering::Relaxed);

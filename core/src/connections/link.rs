@@ -18,13 +18,15 @@ use super::{Lease, LinkError};
 use crate::runtime::{BiStream, Connection, SendStream};
 use crate::task::Tasks;
 
-/// How long a link that this end has closed may take to send what is queued.
+/// How long a locally closed link may take to send its queued data.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A peer of which nothing comes for so long and four round trips, twice, is gone: it would acknowledge what it is sent.
+/// A live peer acknowledges a datagram within this time plus four round trips. A peer that sends
+/// nothing for two such periods is considered dead.
 const SILENT_FOR: Duration = Duration::from_millis(300);
 
-/// Payloads up to this length, in bytes, are copied so that they go out with what is before them.
+/// Payloads up to this size in bytes are copied, so that they are sent together with the preceding
+/// frames.
 const COPIED_MAX: usize = 16 << 10;
 
 /// The peers that may use a protocol.
@@ -44,22 +46,23 @@ pub enum Access {
     Operators,
 }
 
-/// What two ends of a [`Link`] agree on at compile time.
+/// The compile-time definition of the protocol on a [`Link`].
 #[doc(hidden)]
 pub trait Protocol: Send + Sync + 'static {
-    /// Names the protocol and its version in the TLS handshake.
+    /// The name and version of the protocol in the TLS handshake.
     const ALPN: Alpn;
     /// The peers that may use the protocol. The threat model's test covers each declaration.
     const ACCESS: Access;
-    /// The longest encoded message, in bytes. A peer that sends a longer one is disconnected.
+    /// The maximum size of an encoded message, in bytes. A peer that exceeds it is disconnected.
     const MESSAGE_LEN_MAX: usize;
-    /// The messages, in both directions.
+    /// The message type for both directions.
     type Message: Serialize + DeserializeOwned + Send + 'static;
 }
 
 /// A typed, framed, bidirectional stream of protocol `P` to one peer.
 ///
-/// Dropping it abandons the stream in both directions; [`LinkSender::finish`] ends it in good order.
+/// Dropping the link resets the stream in both directions. [`LinkSender::finish`] closes it
+/// gracefully.
 #[doc(hidden)]
 pub struct Link<P: Protocol> {
     sender: LinkSender<P>,
@@ -85,7 +88,7 @@ impl<P: Protocol> Link<P> {
         }
     }
 
-    /// The peer at the other end.
+    /// Returns the id of the remote peer.
     #[must_use]
     pub fn peer(&self) -> PeerId {
         self.sender.peer()
@@ -94,15 +97,15 @@ impl<P: Protocol> Link<P> {
     /// Sends one message. See [`LinkSender::send`].
     ///
     /// # Errors
-    /// [`LinkError`] where the message does not fit or the link is lost.
+    /// Fails if the message is too large or the link is lost.
     pub async fn send(&mut self, message: &P::Message) -> Result<(), LinkError> {
         self.sender.send(message).await
     }
 
-    /// The next message. See [`LinkReceiver::recv`].
+    /// Receives the next message. See [`LinkReceiver::recv`].
     ///
     /// # Errors
-    /// [`LinkError`] where the link is lost or the peer breaks the protocol.
+    /// Fails if the link is lost or the peer violates the protocol.
     pub async fn recv(&mut self) -> Result<Option<P::Message>, LinkError> {
         self.receiver.recv().await
     }
@@ -124,17 +127,17 @@ impl<P: Protocol> Link<P> {
         Poll::Ready(frame.map(|frame| receiver.decode(&frame)).transpose())
     }
 
-    /// What keeps its connection.
+    /// Returns the guard that keeps the link's connection open.
     pub(crate) fn lease(&self) -> &Lease {
         &self.sender.lease
     }
 
-    /// The parts, for protocols that write and read frames of their own.
+    /// Splits the link into its raw parts, for protocols that do their own framing.
     pub(crate) fn into_parts(self) -> (Arc<Lease>, Box<dyn SendStream>, FrameReader) {
         (self.sender.lease, self.sender.stream, self.receiver.frames)
     }
 
-    /// Both halves, to be used by two tasks.
+    /// Splits the link into halves that can be used by different tasks.
     #[must_use]
     pub fn split(self) -> (LinkSender<P>, LinkReceiver<P>) {
         (self.sender, self.receiver)
@@ -146,43 +149,45 @@ impl<P: Protocol> Link<P> {
 pub struct LinkSender<P: Protocol> {
     lease: Arc<Lease>,
     stream: Box<dyn SendStream>,
-    /// Frames that are not with the stream yet.
+    /// The frames that have not been written to the stream yet.
     queued: BytesMut,
-    /// What is left of the frames being written.
+    /// The unwritten remainder of the frames that are being written.
     writing: Bytes,
     protocol: PhantomData<fn(P)>,
 }
 
 impl<P: Protocol> LinkSender<P> {
-    /// The peer at the other end.
+    /// Returns the id of the remote peer.
     #[must_use]
     pub fn peer(&self) -> PeerId {
         self.lease.connection().peer()
     }
 
-    /// The connection that carries the link.
+    /// Returns the connection that carries the link.
     #[must_use]
     pub fn connection(&self) -> &Arc<dyn Connection> {
         self.lease.connection()
     }
 
-    /// Which run of the peer is at the other end.
+    /// Returns the incarnation of the remote peer.
     pub(crate) fn incarnation(&self) -> Incarnation {
         self.lease.incarnation()
     }
 
-    /// Adds `message` to what the next [`flush`](Self::flush) writes.
+    /// Queues `message` for the next [`flush`](Self::flush).
     ///
     /// # Errors
-    /// [`LinkError::Frame`] where it does not fit a frame; the link is as before.
+    /// Returns [`LinkError::Frame`] if the message does not fit into a frame. The link remains
+    /// usable.
     pub fn queue(&mut self, message: &P::Message) -> Result<(), LinkError> {
         Ok(encode_frame(message, P::MESSAGE_LEN_MAX, &mut self.queued)?)
     }
 
-    /// Adds a message that is encoded already.
+    /// Queues a message that is already encoded.
     ///
     /// # Errors
-    /// [`LinkError::Frame`] where it does not fit a frame; the link is as before.
+    /// Returns [`LinkError::Frame`] if the message does not fit into a frame. The link remains
+    /// usable.
     pub(crate) fn queue_encoded(&mut self, message: &[u8]) -> Result<(), LinkError> {
         Ok(append_frame(message, P::MESSAGE_LEN_MAX, &mut self.queued)?)
     }
@@ -192,7 +197,9 @@ impl<P: Protocol> LinkSender<P> {
         Ok(append_frame(payload, max, &mut self.queued)?)
     }
 
-    /// Sends what is queued, and the bytes that it has announced, `max` at most. Where the future is dropped, no more can be sent.
+    /// Sends the queued frames, followed by `payload` as one frame of at most `max` bytes.
+    ///
+    /// Not cancel safe. If the future is dropped, the link must not be used for sending again.
     pub(crate) async fn send_payload(
         &mut self,
         payload: Bytes,
@@ -208,10 +215,13 @@ impl<P: Protocol> LinkSender<P> {
         self.flush().await
     }
 
-    /// Hands all that is queued to the stream. Cancellation safe: what was not written stays queued.
+    /// Writes all queued frames to the stream.
     ///
     /// # Errors
-    /// [`LinkError`] where the link is lost.
+    /// Fails if the link is lost.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe. Unwritten data remains queued.
     pub async fn flush(&mut self) -> Result<(), LinkError> {
         loop {
             write_all(&mut self.stream, &mut self.writing).await?;
@@ -222,31 +232,34 @@ impl<P: Protocol> LinkSender<P> {
         }
     }
 
-    /// Queues `message` and flushes. Cancellation safe in that the peer never sees a torn frame: a message
-    /// whose sending was cancelled goes out with the next one.
+    /// Queues `message` and flushes the link.
     ///
     /// # Errors
-    /// [`LinkError`] where the message does not fit or the link is lost.
+    /// Fails if the message is too large or the link is lost.
+    ///
+    /// # Cancel safety
+    /// The peer never receives a partial frame. If the future is dropped, the message is sent
+    /// together with the next one.
     pub async fn send(&mut self, message: &P::Message) -> Result<(), LinkError> {
         self.queue(message)?;
         self.flush().await
     }
 
-    /// Says that no more follows.
+    /// Finishes the stream, which tells the peer that no more messages follow.
     pub fn finish(&mut self) {
         self.stream.finish();
     }
 
-    /// Completes when the peer has received all that was sent before [`finish`](Self::finish), or wants no
-    /// more of it.
+    /// Waits until the peer has received all data sent before [`finish`](Self::finish), or has
+    /// stopped the stream.
     ///
     /// # Errors
-    /// [`LinkError`] where the connection is lost first.
+    /// Fails if the connection is lost first.
     pub async fn stopped(&mut self) -> Result<Option<CloseCode>, LinkError> {
         Ok(poll_fn(|cx| self.stream.poll_stopped(cx)).await?)
     }
 
-    /// Abandons the stream with `code`.
+    /// Resets the stream with `code`.
     pub fn reset(&mut self, code: CloseCode) {
         self.stream.reset(code);
     }
@@ -261,17 +274,20 @@ pub struct LinkReceiver<P: Protocol> {
 }
 
 impl<P: Protocol> LinkReceiver<P> {
-    /// The peer at the other end.
+    /// Returns the id of the remote peer.
     #[must_use]
     pub fn peer(&self) -> PeerId {
         self.lease.connection().peer()
     }
 
-    /// The next message, or `None` where the peer has finished. Cancellation safe.
+    /// Receives the next message, or `None` if the peer has finished the stream.
     ///
     /// # Errors
-    /// [`LinkError`] where the link is lost. Where the peer breaks the protocol, its connection is closed with
-    /// the code that says how.
+    /// Fails if the link is lost or the peer violates the protocol. After a violation, the
+    /// connection is closed with the corresponding code.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
     pub async fn recv(&mut self) -> Result<Option<P::Message>, LinkError> {
         let frame = self.recv_frame().await?;
         frame.map(|frame| self.decode(&frame)).transpose()
@@ -281,7 +297,7 @@ impl<P: Protocol> LinkReceiver<P> {
         decode(frame).map_err(|error| self.violation(error.into()))
     }
 
-    /// The next frame as it came, for protocols that decode it elsewhere.
+    /// Receives the next frame without decoding it.
     pub(crate) async fn recv_frame(&mut self) -> Result<Option<Bytes>, LinkError> {
         let read = self.frames.next().await;
         self.check(read)
@@ -297,7 +313,8 @@ impl<P: Protocol> LinkReceiver<P> {
         }
     }
 
-    /// The bytes that a message has announced, `max` at most. Cancellation safe in that the next call goes on with them.
+    /// Receives a payload frame of at most `max` bytes. If the future is dropped, the next call
+    /// resumes reading the payload.
     pub(crate) async fn recv_payload(&mut self, max: usize) -> Result<Option<Bytes>, LinkError> {
         self.frames.set_len_max(max);
         let payload = self.recv_frame().await;
@@ -305,20 +322,20 @@ impl<P: Protocol> LinkReceiver<P> {
         payload
     }
 
-    /// Tells the peer to send no more.
+    /// Asks the peer to stop sending.
     pub fn stop(&mut self, code: CloseCode) {
         self.frames.stop(code);
     }
 
-    /// A peer that breaks the protocol loses its connection, and is told why.
+    /// Reports a protocol violation, which closes the connection and sends the reason to the peer.
     pub(crate) fn violation(&self, error: LinkError) -> LinkError {
         self.lease.report_violation(&error);
         error
     }
 }
 
-/// Completes when a link that this end has closed has had its time to send what was queued: a peer that
-/// does not read cannot keep it, nor one that has died.
+/// Waits until `closing` is cancelled and the link has had time to send its queued data. This
+/// prevents a dead peer, or one that does not read, from keeping the link open.
 pub(crate) async fn closed_for_long(
     tasks: Tasks,
     closing: CancellationToken,
@@ -330,7 +347,7 @@ pub(crate) async fn closed_for_long(
     let mut silences = 0;
     while silences < 2 {
         let received = connection.received();
-        // A peer that is there acknowledges this, whether it reads or not.
+        // A live peer's transport acknowledges this datagram even if the peer does not read.
         let _ = connection.send_datagram(Bytes::new());
         let patience = SILENT_FOR + 4 * connection.rtt();
         let next = end.min(runtime.now() + patience);

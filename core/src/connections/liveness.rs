@@ -143,7 +143,8 @@ impl Liveness {
                  }| {
                     for peer in detector.tick(runtime.now(), |peer| sample(connections.get(peer))) {
                         // The peer's transport acknowledges the datagram. If sending fails, the
-                        // connection has closed and the missing acknowledgement is the right result.
+                        // connection has closed and the missing acknowledgement is the right
+                        // result.
                         if let Some(newest) = connections.get(&peer).and_then(|all| all.last()) {
                             let _ = newest.send_datagram(Bytes::new());
                         }

@@ -1,7 +1,7 @@
 //! An in-memory connection from a node to itself.
 //!
-//! Local calls and subscriptions run the same protocols as remote ones over this connection, so they
-//! have the same authorization, backpressure and cancellation.
+//! Local calls and subscriptions run the same protocols as remote ones over this connection, so
+//! they have the same authorization, backpressure and cancellation.
 
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr};

@@ -1,5 +1,7 @@
-//! One connection for each peer and protocol: dialled when first needed, shared while used, closed when
-//! idle. Nothing reaches a protocol from a peer that has not been admitted by its hello.
+//! The connection pool, which has one connection per peer and protocol.
+//!
+//! A connection is dialled on first use, shared while in use, and closed when idle. No protocol
+//! receives data from a peer until the handshake has admitted that peer.
 
 mod address_book;
 mod detour;
@@ -48,13 +50,14 @@ use crate::runtime::{BiStream, Budget, Connection, ConnectionError, Endpoint, So
 use crate::task::Tasks;
 use crate::watch;
 
-/// How often a connection that closes right after its admission is dialled again for one caller.
+/// The maximum number of attempts per caller if connections close immediately after admission.
 const ATTEMPTS_MAX: usize = 3;
 
-/// Streams that peers have opened and a protocol has not taken yet. Beyond it peers wait.
+/// The maximum number of incoming streams that wait for a protocol to accept them. A full queue
+/// applies backpressure to peers.
 const INCOMING_STREAMS_MAX: usize = 64;
 
-/// The node's connections. Clones share them.
+/// A shared handle to the node's connection pool.
 #[derive(Clone)]
 pub(crate) struct Connections(Arc<Shared>);
 
@@ -74,11 +77,11 @@ struct Shared {
 struct Table {
     /// The connection in use for each peer and protocol.
     open: BTreeMap<(PeerId, Alpn), Arc<Admitted>>,
-    /// Dials under way, so that whoever wants the same connection waits for the same dial.
+    /// The dials in progress. All callers that need the same connection share one dial.
     dialing: BTreeMap<(PeerId, Alpn), Dialing>,
 }
 
-/// The outcome of a dial, once there is one.
+/// A receiver for the result of a dial.
 type Dialing = watch::Receiver<Option<Result<(), LinkError>>>;
 
 /// A stream that a peer has opened.
@@ -87,7 +90,7 @@ pub(crate) struct Incoming {
     stream: BiStream,
 }
 
-/// Gives the links that peers open for protocol `P`.
+/// A listener for the links that peers open with protocol `P`.
 pub(crate) struct Listener<P> {
     incoming: mpsc::Receiver<Incoming>,
     limits: Limits,
@@ -105,7 +108,7 @@ impl<P: Protocol> Listener<P> {
     }
 }
 
-/// The protocols that a node speaks, collected before its endpoint is bound.
+/// The protocols that a node accepts, which are registered before its endpoint is bound.
 #[derive(Default)]
 pub(crate) struct Protocols {
     listeners: BTreeMap<Alpn, (Access, mpsc::Sender<Incoming>)>,
@@ -113,13 +116,13 @@ pub(crate) struct Protocols {
 }
 
 impl Protocols {
-    /// Adds protocol `P`, once.
+    /// Registers protocol `P`. Panics if it is already registered.
     pub(crate) fn listen<P: Protocol>(&mut self) -> Listener<P> {
         let (sender, incoming) = mpsc::channel(INCOMING_STREAMS_MAX);
         let former = self.listeners.insert(P::ALPN, (P::ACCESS, sender));
         assert!(
             former.is_none(),
-            "protocol {} is listened to twice",
+            "protocol {} is registered twice",
             P::ALPN
         );
         Listener {
@@ -135,7 +138,7 @@ impl Protocols {
 }
 
 impl Connections {
-    /// Starts to accept connections on `endpoint`.
+    /// Starts accepting connections on `endpoint`.
     pub(crate) fn start(
         tasks: Tasks,
         endpoint: Arc<dyn Endpoint>,
@@ -171,7 +174,7 @@ impl Connections {
         &self.0.liveness
     }
 
-    /// How often peers have broken a protocol since the node's start.
+    /// Returns the number of protocol violations by peers since the node started.
     pub(crate) fn violations(&self) -> u64 {
         self.0.violations.load(Ordering::Relaxed)
     }
@@ -184,25 +187,26 @@ impl Connections {
         counts
     }
 
-    /// Returns the protocols that the node accepts, and who may use each.
+    /// Returns the protocols that the node accepts, with the access rule of each.
     pub(crate) fn protocols(&self) -> BTreeMap<Alpn, Access> {
         let listeners = self.0.protocols.listeners.iter();
         listeners.map(|(name, it)| (*name, it.0)).collect()
     }
 
-    /// Opens a link of protocol `P` to `peer`, over the connection in use or a new one.
+    /// Opens a link of protocol `P` to `peer`, and dials the peer if there is no connection.
     ///
-    /// Cancellation safe: a dial under way goes on for others that wait for it.
+    /// Cancel safe. A dial in progress continues for other callers.
     pub(crate) async fn open<P: Protocol>(&self, peer: PeerId) -> Result<Link<P>, LinkError> {
         let lease = self.lease(peer, P::ALPN).await?;
         let stream = lease.connection().open().await?;
         Ok(Link::new(lease, stream))
     }
 
-    /// Finds out who answers at the addresses of `at`, and where it is. It may be this node.
+    /// Dials the addresses of `at`, and returns the id and address of the node that responds. That
+    /// node may be this one.
     ///
-    /// The peer that answers has proved the network's secret, which alone vouches for it: without a secret no node is given such
-    /// a bootstrap peer.
+    /// Only the network secret authenticates the responder, so this fails if the network has no
+    /// secret.
     pub(crate) async fn identify(
         &self,
         at: &BootstrapPeer,
@@ -224,17 +228,17 @@ impl Connections {
         Ok(found)
     }
 
-    /// This run of the node.
+    /// Returns this node's incarnation.
     pub(crate) fn incarnation(&self) -> Incarnation {
         self.0.local.incarnation
     }
 
-    /// Whether peers prove a secret of the network.
+    /// Returns whether the network has a secret.
     pub(crate) fn has_secret(&self) -> bool {
         !self.0.local.secrets.is_empty()
     }
 
-    /// The smoothed round-trip time to `peer` over any connection in use.
+    /// Returns the lowest smoothed round-trip time of the open connections to `peer`.
     pub(crate) fn rtt(&self, peer: PeerId) -> Option<Duration> {
         let table = self.table();
         let of_peer = table.open.iter().filter(|((of, _), _)| *of == peer);
@@ -243,7 +247,8 @@ impl Connections {
             .min()
     }
 
-    /// Keeps the connection to `peer` for `protocol` open, and dials it where there is none.
+    /// Returns a guard for the connection to `peer` for `protocol`, and dials the peer if there is
+    /// no connection.
     pub(crate) async fn lease(&self, peer: PeerId, protocol: Alpn) -> Result<Lease, LinkError> {
         let key = (peer, protocol);
         if peer == self.0.local.peer {
@@ -266,7 +271,7 @@ impl Connections {
                     }
                 }
             };
-            // The sender is dropped without an outcome only where the node shuts down.
+            // The sender is dropped without a result only if the node is shutting down.
             let Ok(outcome) = dialing.wait_for(Option::is_some).await else {
                 return Err(LinkError::ShuttingDown);
             };
@@ -300,7 +305,7 @@ impl Connections {
         Ok(lease)
     }
 
-    /// Closes everything with `code` and releases the socket.
+    /// Closes all connections with `code` and releases the socket.
     pub(crate) async fn close(&self, code: CloseCode) {
         self.0.endpoint.close(code).await;
     }
@@ -310,7 +315,7 @@ impl Connections {
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
-        // Every change of the table is whole when the lock is released, also by a panic.
+        // A panic cannot leave the table partially updated, so poisoning is ignored.
         self.0.table.lock().ignore_poison()
     }
 
@@ -421,7 +426,7 @@ impl Connections {
             .spawn("connection", self.clone().look_after(new.clone()));
     }
 
-    /// Passes the streams that the peer opens to their protocol, until the connection is closed or unused.
+    /// Dispatches the peer's streams to their protocol until the connection is closed or idle.
     async fn look_after(self, admitted: Arc<Admitted>) {
         let connection = admitted.connection().clone();
         let key = (connection.peer(), connection.protocol());
@@ -442,7 +447,8 @@ impl Connections {
                 },
                 code = admitted.unused(self.tasks()) => {
                     let mut table = self.table();
-                    // Under the lock: nobody can take a lease between the look and the removal.
+                    // The lock prevents a new guard from being created between the check and the
+                    // removal.
                     if !admitted.is_used() {
                         table.remove(key, &admitted);
                         connection.close(code, "");
@@ -454,7 +460,7 @@ impl Connections {
     }
 }
 
-/// Passes one stream that the peer opens to its protocol.
+/// Accepts one stream from the peer and dispatches it to its protocol.
 async fn pass_on(
     admitted: &Arc<Admitted>,
     listener: Option<&mpsc::Sender<Incoming>>,
@@ -465,14 +471,15 @@ async fn pass_on(
         stream,
     };
     if let Some(listener) = listener {
-        // Fails only where the protocol has ended with the node; the stream is abandoned then.
+        // Sending fails only if the protocol has stopped because the node is shutting down. The
+        // stream is then reset.
         let _ = listener.send(incoming).await;
     }
     Ok(())
 }
 
 impl Table {
-    /// The connection in use, unless it is closed.
+    /// Returns the current connection, unless it is closed.
     fn usable(&self, key: (PeerId, Alpn)) -> Option<Arc<Admitted>> {
         let admitted = self.open.get(&key)?;
         admitted
@@ -482,7 +489,7 @@ impl Table {
             .then(|| admitted.clone())
     }
 
-    /// Removes `admitted` where it is still the one in use.
+    /// Removes `admitted` if it is still the current connection.
     fn remove(&mut self, key: (PeerId, Alpn), admitted: &Arc<Admitted>) {
         if self
             .open

@@ -1,4 +1,5 @@
-//! Where a peer is dialled: at the addresses that are known, and at those that the names of its hosts have now.
+//! Dials a peer at its known addresses and at the addresses that its host names currently resolve
+//! to.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,14 +11,14 @@ use smalti_base::wire::{ADDRESSES_MAX, Alpn, HostAddr};
 use super::{Connections, LinkError};
 use crate::runtime::{Connection, DialError};
 
-/// How long a resolver may take.
+/// The timeout of a DNS lookup.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Names are resolved again after this time while nobody answers: the peer may come back elsewhere before the dial
-/// is given up.
+/// The interval at which host names are resolved again during a dial. The peer may restart at
+/// another address before the dial times out.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Connections {
-    /// Dials `peer`, or whoever answers.
+    /// Dials `peer`, or any node that responds if `peer` is `None`.
     pub(super) async fn connect(
         &self,
         peer: Option<PeerId>,
@@ -43,14 +44,14 @@ impl Connections {
         }
     }
 
-    /// Completes when the names of `hosts` have addresses that are not among those that are `tried`.
+    /// Waits until `hosts` resolve to addresses that are not in `tried`, and returns them.
     async fn moved(
         &self,
         peer: Option<PeerId>,
         hosts: &[HostAddr],
         tried: &[SocketAddr],
     ) -> Vec<SocketAddr> {
-        // Bounded, since some names have other addresses each time they are resolved.
+        // The loop is bounded, because some names resolve to different addresses each time.
         while !hosts.is_empty() && tried.len() < ADDRESSES_MAX {
             let (mut found, _) = self.resolve(peer, hosts).await;
             found.retain(|address| !tried.contains(address));
@@ -96,11 +97,11 @@ impl Connections {
                     addresses.extend(found);
                     continue;
                 }
-                Some(Ok(_)) => "it has no address".to_owned(),
+                Some(Ok(_)) => "no addresses found".to_owned(),
                 Some(Err(error)) => error.to_string(),
-                None => format!("there is no answer within {RESOLVE_TIMEOUT:?}"),
+                None => format!("timed out after {RESOLVE_TIMEOUT:?}"),
             };
-            tracing::debug!(%host, reason, "a host name cannot be resolved");
+            tracing::debug!(%host, reason, "failed to resolve host name");
             failure = Some(DialError::Unresolved {
                 host: host.clone(),
                 reason: reason.into(),
@@ -110,7 +111,7 @@ impl Connections {
     }
 }
 
-/// Appends those of `more` that are not there, up to the most that are dialled.
+/// Appends the new addresses in `more`, up to the maximum number that is dialled.
 fn add(addresses: &mut Vec<SocketAddr>, more: Vec<SocketAddr>) {
     for address in more {
         if addresses.len() < ADDRESSES_MAX && !addresses.contains(&address) {

@@ -1,4 +1,4 @@
-//! Waiting for changes of the catalog.
+//! A watcher that waits for changes of the catalog.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -11,10 +11,21 @@ use tokio_util::sync::ReusableBoxFuture;
 use crate::task::stopped::Stopped;
 use crate::watch;
 
-/// A watcher of the catalog.
+/// A watcher of the catalog, created by
+/// [`Discovery::catalog_watch`](super::Discovery::catalog_watch).
 ///
-/// As a [`Stream`], it yields the latest catalog after each change, and ends when the node shuts
-/// down. It never lags, because a slow receiver skips intermediate states.
+/// As a [`Stream`], the watcher yields the latest catalog after each change, and ends when the node
+/// shuts down. It never lags, because a slow receiver skips intermediate states.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) {
+/// let mut watch = network.discovery().catalog_watch();
+/// while let Ok(catalog) = watch.changed().await {
+///     println!("{} peers", catalog.peers_count());
+/// }
+/// # }
+/// ```
 #[derive(Debug)]
 pub struct CatalogWatch {
     receiver: watch::Receiver<Catalog>,
@@ -56,6 +67,14 @@ impl CatalogWatch {
     ///
     /// # Cancel safety
     /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut watch = network.discovery().catalog_watch();
+    /// let catalog = watch.wait_for(|catalog| catalog.peers_count() >= 2).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn wait_for(
         &mut self,
         condition: impl FnMut(&Catalog) -> bool,

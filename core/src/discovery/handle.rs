@@ -25,11 +25,24 @@ use crate::runtime::Endpoint;
 use crate::task::Tasks;
 use crate::watch;
 
-/// Finds the peers of a node. A clone is the same discovery.
+/// A handle to a node's gossip discovery, returned by
+/// [`Network::discovery`](crate::Network::discovery).
+///
+/// Use it to read and watch the catalog of peers, and to change this node's tags and tickets.
+/// Clones refer to the same node.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// let discovery = network.discovery();
+/// discovery.add_tags("matcher")?;
+/// println!("{} peers", discovery.catalog().peers_count());
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct Discovery(Arc<Parts>);
 
-/// The parts of the handle.
+/// The state that all clones of a [`Discovery`] share.
 pub(super) struct Parts {
     pub(super) local: PeerId,
     pub(super) tasks: Tasks,
@@ -45,20 +58,22 @@ pub(super) struct Parts {
     pub(super) wallet: Wallet,
 }
 
-/// By how much the node's clock was found to be behind, and when.
+/// The time and the skew of the latest report that this node's clock is behind.
 pub(super) type ClockNews = Arc<Mutex<Option<(Instant, Duration)>>>;
 
-/// That a clock is behind is found anew each minute as long as it is so.
+/// How long a clock skew report remains valid. The report is repeated every minute while the skew
+/// persists.
 const CLOCK_NEWS_HOLD: Duration = Duration::from_secs(150);
 
-/// Discovery cannot do what was asked.
+/// An error of a discovery operation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// It was refused. Nothing has changed.
+    /// The request was rejected or failed.
     #[error(transparent)]
     Refused(RequestError),
-    /// The entry is not signed by its peer, or is out of bounds. Nothing has changed.
+    /// The entry has an invalid signature, is malformed or exceeds a limit. The operation had no
+    /// effect.
     #[error(transparent)]
     Entry(#[from] EntryError),
     /// A peer was specified by its id alone, and this node does not know its address.
@@ -68,9 +83,10 @@ pub enum Error {
         .0.short()
     )]
     NoAddress(PeerId),
-    /// There is no room for another ticket. Nothing has changed.
+    /// The ticket exceeds [`TICKETS_MAX`] or [`TICKET_BYTES_MAX`]. The operation had no effect.
     #[error(
-        "a node has {TICKETS_MAX} tickets of one class at most, of {TICKET_BYTES_MAX} bytes together, and as many classes: remove some first"
+        "the ticket exceeds the maximum of {TICKETS_MAX} classes, as many tickets per class, or \
+         {TICKET_BYTES_MAX} bytes per class; remove some tickets first"
     )]
     TooManyTickets,
     /// The node is shutting down.
@@ -92,7 +108,8 @@ impl Discovery {
         Self(Arc::new(parts))
     }
 
-    /// By how much this node's clock is behind those of most others, at least; zero where it is not.
+    /// Returns a lower bound of how far this node's clock is behind those of most peers, or zero if
+    /// it is not behind.
     pub(crate) fn clock_behind(&self) -> Duration {
         let news = *self.0.clock.lock().ignore_poison();
         let now = self.0.tasks.runtime().now();
@@ -100,13 +117,34 @@ impl Discovery {
         latest.map_or(Duration::ZERO, |(_, behind)| behind)
     }
 
-    /// What is known now: a snapshot that costs the same however large it is.
+    /// Returns a snapshot of the catalog. This takes constant time, regardless of the number of
+    /// peers.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(network: smalti::Network) {
+    /// for peer in network.discovery().catalog().peers() {
+    ///     println!("{} at {:?}", peer.id(), peer.addresses());
+    /// }
+    /// # }
+    /// ```
     #[must_use]
     pub fn catalog(&self) -> Catalog {
         self.0.catalog.borrow().clone()
     }
 
-    /// Watches the catalog.
+    /// Returns a watcher that is notified when the catalog changes.
+    ///
+    /// Periodic renewals of unchanged entries do not cause notifications.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// let database = smalti::Tag::from("database");
+    /// let mut watch = network.discovery().catalog_watch();
+    /// watch.wait_for(|catalog| catalog.peers().any(|peer| peer.has_tag(&database))).await?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn catalog_watch(&self) -> CatalogWatch {
         CatalogWatch::new(self.0.catalog.clone())
@@ -120,8 +158,27 @@ impl Discovery {
         }
     }
 
-    /// What becomes known of peers from now on. See
-    /// [`events_backlog`](crate::discovery::ConfigBuilder::with_events_backlog).
+    /// Subscribes to the discovery events that occur after this call.
+    ///
+    /// A subscriber that lags behind by more than the
+    /// [backlog](crate::discovery::ConfigBuilder::with_events_backlog) loses events, and receives
+    /// [`EventsLagged`](super::EventsLagged) instead.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use smalti::discovery::Event;
+    ///
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut events = network.discovery().events();
+    /// while let Some(event) = events.recv().await {
+    ///     match event? {
+    ///         Event::PeerDiscovered(peer) => println!("{} joined", peer.id()),
+    ///         Event::PeerDeparted(peer) => println!("{peer} left"),
+    ///         _ => {}
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn events(&self) -> Events {
         Events::new(&self.0.notices)
@@ -136,7 +193,7 @@ impl Discovery {
         let catalog = self.0.catalog.borrow();
         let entry = catalog
             .local()
-            .expect("the machine's own entry is in its catalog from the start");
+            .expect("the local entry is always in the catalog");
         entry.entry().clone()
     }
 
@@ -148,6 +205,16 @@ impl Discovery {
     /// # Errors
     /// Returns [`Error::NoAddress`] for the first peer that has no known address. The other peers
     /// are still dialled. Returns [`Error::ShuttingDown`] if the node is shutting down.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the peers may still be dialled.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(a: smalti::Network, b: smalti::Network) -> Result<(), smalti::Error> {
+    /// a.discovery().dial(b.local().addr()).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn dial<M>(&self, peers: impl OneOrMany<PeerAddr, M>) -> Result<(), Error> {
         let mut list = Vec::new();
         peers.append_to(&mut list);
@@ -168,6 +235,17 @@ impl Discovery {
     /// Returns [`Error::NoAddress`] if the peer has no known address. Returns [`Error::Refused`] if
     /// the peer is unreachable or the exchange is interrupted. Entries that were received before
     /// the error remain in the catalog.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the exchange may continue in the background.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(a: smalti::Network, b: smalti::Network) -> Result<(), smalti::Error> {
+    /// a.discovery().sync_with(b.local().addr()).await?;
+    /// assert!(a.discovery().catalog().get(&b.local().id()).is_some());
+    /// # Ok(()) }
+    /// ```
     pub async fn sync_with(&self, peer: impl Into<PeerAddr>) -> Result<(), Error> {
         let peer = peer.into();
         if !self.has_address(&peer) {
@@ -195,16 +273,12 @@ impl Discovery {
     /// with [`Error::ShuttingDown`] if the node has left the network.
     ///
     /// # Examples
-    /// ```
-    /// # use smalti_core as smalti;
-    /// use smalti::primitives::Tag;
-    ///
-    /// fn promote(network: &smalti::Network) -> Result<(), smalti::discovery::Error> {
-    ///     let primary = Tag::from("primary");
-    ///     network.discovery().add_tags(primary)?;
-    ///     assert!(network.discovery().me().has_tag(&primary));
-    ///     Ok(())
-    /// }
+    /// ```no_run
+    /// # fn example(network: smalti::Network) -> Result<(), smalti::discovery::Error> {
+    /// let primary = smalti::Tag::from("primary");
+    /// network.discovery().add_tags(primary)?;
+    /// assert!(network.discovery().me().has_tag(&primary));
+    /// # Ok(()) }
     /// ```
     pub fn add_tags<M>(&self, tags: impl OneOrMany<Tag, M>) -> Result<(), Error> {
         let mut list = Vec::new();
@@ -215,6 +289,13 @@ impl Discovery {
     /// Removes tags from this node's entry. Tags that the node does not have are ignored.
     ///
     /// The change applies immediately on this node, and reaches other nodes by gossip.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(network: smalti::Network) {
+    /// network.discovery().remove_tags("primary");
+    /// # }
+    /// ```
     pub fn remove_tags<M>(&self, tags: impl OneOrMany<Tag, M>) {
         let mut list = Vec::new();
         tags.append_to(&mut list);
@@ -230,6 +311,16 @@ impl Discovery {
     /// # Errors
     /// Fails without effect with [`Error::TooManyTickets`] if the ticket exceeds a limit, and with
     /// [`Error::ShuttingDown`] if the node has left the network.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use smalti::tickets::{Ticket, TicketClass};
+    ///
+    /// # fn example(network: smalti::Network) -> Result<(), smalti::discovery::Error> {
+    /// let ticket = Ticket::new(TicketClass::from("invitation"), "open sesame");
+    /// network.discovery().add_ticket(ticket)?;
+    /// # Ok(()) }
+    /// ```
     pub fn add_ticket(&self, ticket: impl Into<Ticket>) -> Result<(), Error> {
         self.put_ticket(&ticket.into(), None, None)
     }
@@ -238,6 +329,14 @@ impl Discovery {
     ///
     /// # Errors
     /// Fails under the same conditions as [`add_ticket`](Self::add_ticket).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::{Network, PeerId, discovery::Error, tickets::Ticket};
+    /// # fn example(network: Network, ticket: Ticket, gateway: PeerId) -> Result<(), Error> {
+    /// network.discovery().add_ticket_for(ticket, move |peer| *peer == gateway)?;
+    /// # Ok(()) }
+    /// ```
     pub fn add_ticket_for(
         &self,
         ticket: impl Into<Ticket>,
@@ -269,6 +368,14 @@ impl Discovery {
     ///
     /// # Cancel safety
     /// If the future is dropped, no ticket is added and no renewal is scheduled.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn fetch_from_issuer() -> std::io::Result<smalti::tickets::Ticket> { loop {} }
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// network.discovery().renew_ticket(|| async { fetch_from_issuer().await }).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn renew_ticket<F, T, E>(&self, fetch: F) -> Result<(), RenewalError>
     where
         F: FnMut() -> T + Send + 'static,
@@ -292,10 +399,15 @@ impl Discovery {
         self.remove_tickets(class, |_| true);
     }
 
-    /// Asks a peer for the tickets of a class that it shows to this node. Nobody has judged them.
+    /// Requests the tickets of `class` that `peer` presents to this node. The tickets are not
+    /// validated.
     ///
     /// # Errors
-    /// [`LinkError`] where the peer cannot be reached or does not answer.
+    /// Returns a [`LinkError`] if the peer is unreachable or closes the link without a valid
+    /// response.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
     pub async fn tickets_of(
         &self,
         peer: PeerId,
@@ -304,42 +416,61 @@ impl Discovery {
         wallet::ask(&self.0.connections, peer, class).await
     }
 
-    /// Takes in an entry that came another way than by the network, and passes it on.
+    /// Adds a signed entry that was obtained out of band to the catalog, and gossips it.
     ///
     /// # Errors
-    /// [`Error`] where its signature is wrong, or where it would be refused from a peer.
+    /// Returns [`Error::Entry`] if the entry or its signature is invalid, and [`Error::Refused`] if
+    /// the entry is outdated, belongs to another network or does not fit into the catalog. The
+    /// catalog is unchanged in these cases. Returns [`Error::ShuttingDown`] if the node is shutting
+    /// down.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the entry may still be added.
     pub async fn feed(&self, entry: SignedPeerEntry) -> Result<(), Error> {
         let entry: VerifiedEntry = entry.verify()?;
         self.request(Command::Feed(entry)).await
     }
 
-    /// Puts in an entry that nobody signed. It stays on this node, and yields to what the peer says itself.
+    /// Inserts an unsigned entry into the local catalog.
     ///
-    /// Where nothing was heard of the peer yet, this node also joins the network through it, as by [`dial`](Self::dial).
+    /// The entry is not gossiped, and a signed entry of the same peer takes precedence. If there is
+    /// no signed entry yet, this node also [dials](Self::dial) the peer.
     ///
     /// # Errors
-    /// [`Error::Refused`] where it is out of bounds or there are too many.
+    /// Fails without effect with [`Error::Refused`] if the entry exceeds a limit or describes this
+    /// node, or if the catalog already has 1,024 unsigned entries. Returns [`Error::ShuttingDown`]
+    /// if the node is shutting down.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the entry may still be inserted.
     pub async fn insert(&self, entry: PeerEntry) -> Result<(), Error> {
         self.request(Command::Insert(entry)).await
     }
 
-    /// Forgets a peer, until it announces itself again.
+    /// Removes a peer from the local catalog until the peer announces itself again.
     ///
     /// # Errors
-    /// [`Error::ShuttingDown`].
+    /// Returns [`Error::Refused`] if `peer` is this node, and [`Error::ShuttingDown`] if the node
+    /// is shutting down.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the peer may still be removed.
     pub async fn remove(&self, peer: PeerId) -> Result<(), Error> {
         self.request(Command::Remove(peer)).await
     }
 
-    /// Forgets all entries that nobody signed.
+    /// Removes all unsigned entries from the local catalog.
     ///
     /// # Errors
-    /// [`Error::ShuttingDown`].
+    /// Returns [`Error::ShuttingDown`] if the node is shutting down.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the entries may still be removed.
     pub async fn clear_unsigned(&self) -> Result<(), Error> {
         self.request(Command::ClearUnsigned).await
     }
 
-    /// This node's id.
+    /// Returns this node's id.
     #[must_use]
     pub fn local_id(&self) -> PeerId {
         self.0.local
@@ -359,7 +490,7 @@ impl Discovery {
         let _ = self.change(change);
     }
 
-    /// The tickets of this node.
+    /// Returns the store of this node's tickets.
     pub(crate) fn wallet(&self) -> &Wallet {
         &self.0.wallet
     }
@@ -396,7 +527,8 @@ impl Discovery {
         match put {
             Ok(()) => {}
             Err(NotTaken::Full) => return Err(Error::TooManyTickets),
-            // The application has taken it away meanwhile, and the new one with it.
+            // The application has removed the predecessor in the meantime, which also cancels the
+            // renewal.
             Err(NotTaken::Gone) => return Ok(()),
         }
         let announced = self.announce_tickets();
@@ -418,36 +550,37 @@ impl Discovery {
         }
     }
 
-    /// Has the catalog say which tickets there are.
+    /// Announces the version tags of this node's tickets in its entry.
     fn announce_tickets(&self) -> Result<(), Error> {
         loop {
             let marks = self.wallet().marks();
             let change = LocalChange::extension(Marks::EXTENSION, marks.to_bytes());
             self.change(change)?;
             self.wallet().record_announcement(&self.me());
-            // Else another change has come between, which may have been announced before this one.
+            // Retry after a concurrent change, whose announcement this one may have overwritten.
             if self.wallet().marks() == marks {
                 return Ok(());
             }
         }
     }
 
-    /// Tells those that listen to the node's events.
+    /// Sends `event` to all subscribers.
     pub(crate) fn notify(&self, event: Event) {
         if let Some(notices) = self.0.notices.upgrade() {
-            // Fails only where nobody listens.
+            // Sending fails only if there are no subscribers.
             let _ = notices.send(event);
         }
     }
 
-    /// Tells the network that this node leaves; completes when its neighbours have been told.
+    /// Announces this node's departure, and waits until its neighbours have been notified.
     pub(crate) async fn leave(&self) {
-        // Where the worker has ended, it has left already.
+        // If the worker has stopped, the node has already left.
         let _ = self.request(Command::Leave).await;
         self.0.tasks.ended().await;
     }
 
-    /// Cancellation safe in that the request is made, or is not; it is carried out also where nobody waits.
+    /// Sends `command` to the worker and waits for the result. If the future is dropped after the
+    /// command was queued, the command is still executed.
     async fn request(&self, command: Command) -> Result<(), Error> {
         let (reply, result) = oneshot::channel();
         let request = WorkerEvent::Request { command, reply };

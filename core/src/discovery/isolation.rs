@@ -1,4 +1,4 @@
-//! The warning of a node that looks for peers and finds none.
+//! Logs a warning if a node searches for peers and finds none.
 
 use smalti_base::time::Duration;
 use smalti_discovery::BootstrapPeer;

@@ -1,7 +1,8 @@
-//! Where peers were when the node last ran, kept in its data directory.
+//! Persists the addresses of peers in the data directory, for use after a restart.
 //!
-//! A node whose bootstrap peers are gone finds the others again by it. It is only a hint of whom to dial: a peer
-//! proves its key as always. So a file that cannot be read or written costs the hint, and nothing else.
+//! The file lets a node rejoin even if its bootstrap peers have been removed. The addresses are
+//! only hints, and each peer still proves its key. A failure to read or write the file therefore
+//! loses only the hints.
 
 use std::sync::Arc;
 
@@ -16,14 +17,14 @@ use crate::runtime::{Disk, Runtime};
 use crate::store::text_file;
 use crate::task::Tasks;
 
-/// The file. Each line has one peer.
+/// The name of the file, which contains one peer per line.
 const NAME: &str = "peers";
-/// The most peers that are kept.
+/// The maximum number of stored peers.
 const PEERS_MAX: usize = 64;
-/// The least time between two writes.
+/// The minimum interval between two writes.
 const WRITE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The peers that the file names; none where there is no file, or none that can be read.
+/// Reads the stored peers. Returns an empty list if the file is missing or unreadable.
 pub(crate) async fn read(runtime: &dyn Runtime, disk: Arc<dyn Disk>) -> Vec<PeerAddr> {
     let text = text_file::read(runtime, disk, NAME).await;
     let peers = text.lines().filter_map(|line| line.parse().ok());
@@ -37,7 +38,7 @@ pub(crate) struct KnownPeers {
 }
 
 impl KnownPeers {
-    /// Begins with what the file names.
+    /// Starts the background task. `known` is the current content of the file.
     pub(crate) fn start(
         tasks: &Tasks,
         disk: Arc<dyn Disk>,
@@ -53,17 +54,17 @@ impl KnownPeers {
             local: discovery.local_id(),
         };
         let run = keeper.run(discovery.clone(), closing.clone());
-        // It ends by itself: a write under way holds the data directory.
+        // The task is not cancelled, because a write in progress holds the data directory.
         tasks.spawn_until_done("keep known peers", run);
         Self { tasks, closing }
     }
 
-    /// Writes what is known now for the last time, from the call on.
+    /// Makes the task write the current peers one last time and stop.
     pub(crate) fn close(&self) {
         self.closing.cancel();
     }
 
-    /// Completes when the file is written and the data directory is let go of.
+    /// Waits until the file is written and the data directory is released.
     pub(crate) async fn closed(&self) {
         self.tasks.ended().await;
     }
@@ -72,7 +73,7 @@ impl KnownPeers {
 struct Keeper {
     runtime: Arc<dyn Runtime>,
     disk: Arc<dyn Disk>,
-    /// What the file names.
+    /// The current content of the file.
     known: Vec<PeerAddr>,
     local: PeerId,
 }
@@ -83,7 +84,7 @@ impl Keeper {
         loop {
             let next = async {
                 if watch.changed().await.is_err() {
-                    // The node shuts down.
+                    // The node is shutting down.
                     std::future::pending::<()>().await;
                 }
             };
@@ -116,10 +117,11 @@ impl Keeper {
     }
 }
 
-/// The peers to be kept: first those that are there, then those that were.
+/// Returns the peers to store: current peers first, followed by previously stored ones.
 ///
-/// In a large network each node keeps those whose ids follow its own in the circle of ids. Where all nodes restart at
-/// once, whom they dial then connects them all, which the same few peers, kept by everyone, would not if they are gone.
+/// In a large network, each node stores its successors on the ring of ids. If all nodes restart
+/// simultaneously, their dials then connect the whole network. That would not be the case if every
+/// node stored the same few peers and those had been removed.
 fn renewed(known: &[PeerAddr], catalog: &Catalog, local: PeerId) -> Vec<PeerAddr> {
     let following = catalog.signed_peers().filter(|peer| *peer.id() > local);
     let others = catalog.signed_peers().filter(|peer| *peer.id() < local);
@@ -158,18 +160,18 @@ mod tests {
         smalti_discovery::Discovery::new(Instant::ZERO, identity, Config::default(), rng)
     }
 
-    /// Node 0, which knows these others.
+    /// Returns node 0 with the nodes `others` in its catalog.
     fn knowing(others: impl Iterator<Item = u16>) -> smalti_discovery::Discovery {
-        let mut knowing = node(0);
+        let mut machine = node(0);
         for index in others {
             let input = Input::Request {
                 request: RequestId(index.into()),
                 command: Command::Feed(node(index).local().clone()),
             };
-            knowing.handle(Instant::ZERO, input);
-            while knowing.poll_output().is_some() {}
+            machine.handle(Instant::ZERO, input);
+            while machine.poll_output().is_some() {}
         }
-        knowing
+        machine
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Gossip links: one to each neighbour of the overlay.
+//! The gossip links, one to each neighbour in the overlay.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -16,7 +16,7 @@ use crate::connections::{Connections, LinkError};
 use crate::task::Tasks;
 use crate::watch;
 
-/// Messages between neighbours of the overlay.
+/// The gossip protocol between neighbours in the overlay.
 pub(crate) struct Gossip;
 
 impl Protocol for Gossip {
@@ -26,25 +26,27 @@ impl Protocol for Gossip {
     type Message = Message<SignedPeerEntry>;
 }
 
-/// Messages that wait for a neighbour. One that lets more gather is dropped as a neighbour.
+/// The maximum number of queued messages per neighbour. A neighbour that exceeds it is
+/// disconnected.
 const QUEUED_MESSAGES_MAX: usize = 256;
 
-/// The links of the node, at most one to each peer.
+/// The node's gossip links, at most one per peer.
 pub(super) struct Links {
-    /// The tasks of open links, which carry the node's departure too.
+    /// The tasks of open links, which must remain running to deliver the leave message.
     tasks: Tasks,
-    /// Everything else, which ends as soon as the node has left.
+    /// All other tasks, which are cancelled as soon as the node has left.
     receiving: Tasks,
     connections: Connections,
     events: mpsc::Sender<Event>,
     catalog: watch::Receiver<Catalog>,
     local: PeerId,
     open: BTreeMap<PeerId, OpenLink>,
-    /// Numbers the links, so that what is heard of a former one is not taken for the present one's.
+    /// A counter for link ids, so that events of a previous link are not attributed to the current
+    /// one.
     links_opened: u64,
 }
 
-/// One link of a node over its life: its number tells it from others with the same peer.
+/// The id of a gossip link. The number distinguishes successive links to the same peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LinkId {
     pub(super) peer: PeerId,
@@ -54,10 +56,10 @@ pub(super) struct LinkId {
 struct OpenLink {
     id: LinkId,
     opened_by: PeerId,
-    /// Dropping it lets the link's task send what is queued and end. `None` where the neighbour did not
-    /// keep up: the link stays here until the worker has taken note.
+    /// The send queue. Dropping it makes the link's task flush and stop. `None` means that the
+    /// neighbour was too slow, and the link remains until the worker has handled its loss.
     queue: Option<mpsc::Sender<Bytes>>,
-    /// Bounds the time that the link's task has for it.
+    /// Starts the timeout for the final flush when it is dropped.
     _closing: DropGuard,
 }
 
@@ -98,16 +100,17 @@ impl Links {
                     opened_by_us: true,
                 },
                 Err(error) => {
-                    tracing::debug!(peer = %peer.short(), %error, "no gossip link");
+                    tracing::debug!(peer = %peer.short(), %error, "failed to open gossip link");
                     Event::LinkFailed(peer)
                 }
             };
-            // Fails only where the worker has ended.
+            // Sending fails only if the worker has stopped.
             let _ = events.send(event).await;
         });
     }
 
-    /// Opens a link in the background to whoever answers at `at`, which the machine knows as `stand_in`.
+    /// Opens a link in the background to any node that responds at `at`. The state machine knows
+    /// that node by the placeholder id `stand_in`.
     pub(super) fn connect_at(&self, stand_in: PeerId, at: BootstrapPeer) {
         let (connections, events) = (self.connections.clone(), self.events.clone());
         self.receiving.spawn("open gossip link", async move {
@@ -118,23 +121,24 @@ impl Links {
             match opening.await {
                 Ok(link) => {
                     let peer = link.peer();
-                    // These fail only where the worker has ended.
+                    // Sending fails only if the worker has stopped.
                     let _ = events.send(Event::Answered { stand_in, peer }).await;
                     let opened_by_us = true;
                     let _ = events.send(Event::LinkUp { link, opened_by_us }).await;
                 }
                 Err(error) => {
-                    tracing::debug!(%at, %error, "no gossip link");
+                    tracing::debug!(%at, %error, "failed to open gossip link");
                     let _ = events.send(Event::LinkFailed(stand_in)).await;
                 }
             }
         });
     }
 
-    /// Takes a link into use. True where it is the one in use now.
+    /// Registers a new link, and returns whether it has become the current link to its peer.
     ///
-    /// Where both ends opened one at the same time, that of the smaller peer id stays, so that both ends
-    /// decide alike; a second one opened by the same end means that it has lost the first.
+    /// If both ends open a link simultaneously, the link opened by the lower peer id wins, so both
+    /// ends make the same choice. A second link opened by the same end means that this end has lost
+    /// the first.
     pub(super) fn adopt(&mut self, link: Link<Gossip>, opened_by_us: bool) -> bool {
         let peer = link.peer();
         let opened_by = if opened_by_us { self.local } else { peer };
@@ -171,12 +175,12 @@ impl Links {
         true
     }
 
-    /// True where `id` is the link in use with its peer.
+    /// Returns whether `id` is the current link to its peer.
     pub(super) fn is_current(&self, id: LinkId) -> bool {
         self.open.get(&id.peer).is_some_and(|open| open.id == id)
     }
 
-    /// Sends `message` where the link is up. A neighbour that reads too slowly loses its link.
+    /// Sends `message` if the link is up. Disconnects a neighbour that reads too slowly.
     pub(super) fn send(&mut self, peer: PeerId, message: &Message) {
         let Some(link) = self.open.get_mut(&peer) else {
             return;
@@ -194,12 +198,12 @@ impl Links {
         }
     }
 
-    /// Ends the link once what was sent before is on its way.
+    /// Flushes and closes the link to `peer`.
     pub(super) fn close(&mut self, peer: PeerId) {
         self.open.remove(&peer);
     }
 
-    /// Ends all links once what was sent before is on its way.
+    /// Flushes and closes all links.
     pub(super) fn close_all(&mut self) {
         self.open.clear();
     }
@@ -261,7 +265,8 @@ async fn receive(
                     .await
                     .is_err()
                 {
-                    // The worker has ended; what it has left to be sent goes out undisturbed.
+                    // The worker has stopped. Keep the link open so that the queued messages are
+                    // still sent.
                     std::future::pending::<()>().await;
                 }
             }

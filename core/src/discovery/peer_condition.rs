@@ -13,6 +13,13 @@ type Predicate = Arc<dyn Fn(&PeerEntry) -> bool + Send + Sync>;
 ///
 /// The `online_when` methods of producers, consumers and callers use it. The default requires one
 /// peer of any kind.
+///
+/// # Examples
+/// ```
+/// use smalti::discovery::PeerCondition;
+///
+/// let two_matchers = PeerCondition::default().minimum_of(2).with_tags("matcher");
+/// ```
 #[derive(Clone)]
 #[must_use]
 pub struct PeerCondition {

@@ -9,31 +9,31 @@ use smalti_discovery::tickets::{Expiration, Ticket};
 use crate::discovery::{Discovery, Error};
 use crate::task::Tasks;
 
-/// A new ticket that could not be fetched is tried for again after this at first, and then after twice as long each time.
+/// The initial backoff after a failed renewal, which doubles after each failure.
 const RETRY_FIRST: Duration = Duration::from_secs(1);
-/// The same at most.
+/// The maximum backoff after a failed renewal.
 const RETRY_MAX: Duration = Duration::from_secs(60);
 /// The timeout for fetching one ticket.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval at which a scheduled renewal checks whether the wall clock has jumped.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// There is no ticket to begin with.
+/// An error that prevented the first ticket from being fetched or added.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RenewalError {
-    /// The application's function has failed.
-    #[error("no ticket can be fetched: {0}")]
+    /// The application's fetch function returned an error with this message.
+    #[error("failed to fetch a ticket: {0}")]
     Fetch(String),
     /// The application's function did not complete within 30 s.
     #[error("fetching a ticket timed out after {FETCH_TIMEOUT:?}")]
     TimedOut,
-    /// The ticket is not added.
+    /// The ticket was fetched but could not be added.
     #[error(transparent)]
     Discovery(#[from] Error),
 }
 
-/// See [`Discovery::renew_ticket`].
+/// Fetches the first ticket and starts the renewal task. See [`Discovery::renew_ticket`].
 pub(crate) async fn begin<F, T, E>(
     discovery: Discovery,
     tasks: Tasks,

@@ -1,4 +1,4 @@
-//! Synchronisation sessions: one stream each, for as long as the exchange takes.
+//! Catalog sync sessions, each of which uses one stream for the duration of the exchange.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::connections::{Connections, LinkError};
 use crate::task::Tasks;
 use crate::watch;
 
-/// The exchange of catalogs.
+/// The catalog sync protocol.
 pub(crate) struct CatalogSync;
 
 impl Protocol for CatalogSync {
@@ -25,10 +25,11 @@ impl Protocol for CatalogSync {
     type Message = SyncMessage<SignedPeerEntry>;
 }
 
-/// Messages of a session that wait to be sent: more than a turn over a very large catalog has.
+/// The maximum number of queued messages per session, which exceeds one turn for a very large
+/// catalog.
 const QUEUED_MESSAGES_MAX: usize = 1_024;
 
-/// The sessions of the node.
+/// The node's open sync sessions.
 pub(super) struct Sessions {
     tasks: Tasks,
     connections: Connections,
@@ -39,13 +40,13 @@ pub(super) struct Sessions {
 }
 
 struct OpenSession {
-    /// Dropping it lets the session's task send what is queued and end.
+    /// The send queue. Dropping it makes the session's task flush and stop.
     queue: mpsc::Sender<Bytes>,
-    /// Bounds the time that the session's task has for it.
+    /// Starts the timeout for the final flush when it is dropped.
     _closing: DropGuard,
 }
 
-/// What a session's task needs of the node.
+/// The state of a session's task.
 struct Running {
     session: SessionId,
     queued: mpsc::Receiver<Bytes>,
@@ -84,7 +85,7 @@ impl Sessions {
         });
     }
 
-    /// Takes in a session that a peer has opened.
+    /// Accepts a session that a peer has opened.
     pub(super) fn adopt(&mut self, link: Link<CatalogSync>) -> SessionId {
         self.incoming += 1;
         let session = SessionId::Incoming(self.incoming);
@@ -113,23 +114,23 @@ impl Sessions {
         self.open.contains_key(&session)
     }
 
-    /// Sends `message`. A session whose peer does not read ends.
+    /// Sends `message`. Ends the session if the peer reads too slowly.
     pub(super) fn send(&mut self, session: SessionId, message: &SyncMessage) {
         let Some(OpenSession { queue, .. }) = self.open.get(&session) else {
             return;
         };
-        // Where the session has just ended, the machine is told by an event.
+        // If the session has just ended, an event notifies the state machine.
         if let Err(mpsc::error::TrySendError::Full(_)) = queue.try_send(message.encode()) {
-            tracing::debug!(?session, "the peer of a catalog session does not read");
+            tracing::debug!(?session, "catalog sync peer reads too slowly");
             let events = self.events.clone();
             self.tasks.spawn("report stalled session", async move {
-                let cause = Some("the peer does not read what it is sent".into());
+                let cause = Some("the peer reads too slowly".into());
                 let _ = events.send(Event::SessionEnded { session, cause }).await;
             });
         }
     }
 
-    /// Ends the session once what was sent before is on its way. True where it was open.
+    /// Flushes and closes the session. Returns whether it was open.
     pub(super) fn close(&mut self, session: SessionId) -> bool {
         self.open.remove(&session).is_some()
     }

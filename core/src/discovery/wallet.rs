@@ -1,4 +1,4 @@
-//! The node's own tickets, and how they are shown and asked for.
+//! The store of this node's tickets, and the protocol that presents and fetches tickets.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,7 +19,7 @@ use crate::connections::link::{Access, Link, Protocol};
 use crate::connections::{Connections, LinkError, Listener, Permit};
 use crate::task::Tasks;
 
-/// The protocol by which tickets are shown.
+/// The protocol for requesting a peer's tickets.
 pub(crate) struct Showing;
 
 impl Protocol for Showing {
@@ -29,39 +29,40 @@ impl Protocol for Showing {
     type Message = Message;
 }
 
-/// Says to whom a ticket is shown.
+/// A predicate that selects the peers to which a ticket is presented.
 pub(crate) type Audience = Arc<dyn Fn(&PeerId) -> bool + Send + Sync>;
 
 #[derive(Clone)]
 struct Held {
     ticket: Ticket,
-    /// Another each time that a ticket is added, so that peers ask again that were not shown it before.
+    /// A serial number that changes each time a ticket is added. Peers from which the ticket was
+    /// withheld therefore request it again.
     number: u64,
     /// Identifies a ticket together with its renewals. The last ticket of a series is the newest.
     series: u64,
-    /// `None`: to everybody.
+    /// The peers that may receive the ticket, or `None` for all peers.
     audience: Option<Audience>,
 }
 
-/// Why a ticket is not taken.
+/// The reason why a ticket was not added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NotTaken {
-    /// There are too many tickets, or too large ones.
+    /// The tickets would exceed the limit on their number or size.
     Full,
-    /// The one that it should take the place of is gone.
+    /// The ticket's predecessor has been removed.
     Gone,
 }
 
-/// The tickets that the node holds. A clone is the same.
+/// A shared handle to the tickets that this node holds.
 #[derive(Clone)]
 pub(crate) struct Wallet(Arc<Inner>);
 
 struct Inner {
-    /// Drawn at random for this run.
+    /// The salt of the version tags, which is generated for each run.
     run: [u8; 16],
     tickets: Mutex<BTreeMap<TicketClass, Vec<Held>>>,
     added: AtomicU64,
-    /// The last announced marks, and the version of the entry that first contained them.
+    /// The last announced version tags, and the version of the entry that first contained them.
     announced: Mutex<(Marks, EntryVersion)>,
 }
 
@@ -163,7 +164,7 @@ impl Wallet {
         of_class.any(|held| held.ticket == *ticket)
     }
 
-    /// What the catalog is to say of the tickets.
+    /// Returns the version tags to announce in the catalog.
     pub(crate) fn marks(&self) -> Marks {
         let tickets = self.lock();
         let marks = tickets.iter().map(|(class, held)| {
@@ -175,7 +176,7 @@ impl Wallet {
         })
     }
 
-    /// The tickets that `peer` is shown when it asks.
+    /// Returns the tickets of `class` that `peer` may receive.
     pub(crate) fn shown_to(&self, peer: &PeerId, class: TicketClass) -> Vec<Bytes> {
         let tickets = self.lock();
         let of_class = tickets.get(&class).into_iter().flatten();
@@ -188,7 +189,7 @@ impl Wallet {
     }
 }
 
-/// Shows the node's tickets to peers that ask, for as long as it runs.
+/// Serves requests for this node's tickets until the node shuts down.
 pub(crate) async fn serve(tasks: Tasks, wallet: Wallet, listener: Listener<Showing>) {
     let show = |link, request, permit| show(link, request, permit, wallet);
     listener.serve(tasks, "show tickets", show).await;
@@ -203,15 +204,16 @@ async fn show(link: Link<Showing>, request: Message, permit: Permit, wallet: Wal
     permit.charge(tickets.iter().map(Bytes::len).sum());
     let (mut sender, _receiver) = link.split();
     if let Err(error) = sender.send(&Message::Show(tickets)).await {
-        tracing::debug!(peer = %peer.short(), %error, "a peer was not shown the tickets that it has asked for");
+        tracing::debug!(peer = %peer.short(), %error, "failed to send tickets");
         return;
     }
     sender.finish();
-    // The connection is kept until the answer is there. An error means that nobody waits for it.
+    // Keep the connection open until the response is delivered. An error means that the peer is no
+    // longer waiting.
     let _ = sender.stopped().await;
 }
 
-/// Asks `peer` for its tickets of a class.
+/// Requests the tickets of `class` from `peer`.
 pub(crate) async fn ask(
     connections: &Connections,
     peer: PeerId,

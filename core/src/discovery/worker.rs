@@ -1,4 +1,4 @@
-//! Runs the discovery machine on a node.
+//! The worker that drives the discovery state machine.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -28,10 +28,10 @@ use crate::task::Tasks;
 use crate::task::driver::{Host, drive};
 use crate::watch;
 
-/// What waits for the worker. Links and handles wait while it is full.
+/// The capacity of the worker's event queue. Links and handles wait while it is full.
 const EVENTS_MAX: usize = 1_024;
 
-/// All that can happen around the machine.
+/// An event for the discovery worker.
 pub(super) enum Event {
     LinkUp {
         link: Link<Gossip>,
@@ -74,7 +74,7 @@ pub(crate) struct Listeners {
     pub(crate) catalog: Listener<CatalogSync>,
 }
 
-/// Starts discovery. The node announces itself and joins through its bootstrap peers at once.
+/// Starts discovery. The node immediately announces itself and dials its bootstrap peers.
 pub(crate) fn start(
     tasks: &Tasks,
     connections: &Connections,
@@ -98,7 +98,8 @@ pub(crate) fn start(
     let machine = SharedMachine::new(now, machine, runtime.clone());
     let catalog = machine.catalog();
 
-    // Ended as soon as the node has left; links are not, since they carry the departure.
+    // These tasks are cancelled as soon as the node has left. Link tasks are not, because they
+    // deliver the leave message.
     let receiving = tasks.child();
     accept(&receiving, listeners, &events);
     let watched = catalog.clone();
@@ -151,7 +152,7 @@ pub(crate) fn start(
     handle
 }
 
-/// Passes what peers open on to the worker.
+/// Forwards incoming links and sessions to the worker.
 fn accept(tasks: &Tasks, mut listeners: Listeners, events: &mpsc::Sender<Event>) {
     let gossip = events.clone();
     tasks.spawn("accept gossip links", async move {
@@ -183,16 +184,17 @@ struct Worker {
     connections: Connections,
     events: mpsc::Sender<Event>,
     links: Links,
-    /// Bootstrap peers without an id, by what stands for it.
+    /// The bootstrap peers without an id, by placeholder id.
     without_id: BTreeMap<PeerId, BootstrapPeer>,
     sessions: Sessions,
-    /// The callers to be told how a request went.
+    /// The reply channels of pending requests.
     replies: BTreeMap<RequestId, oneshot::Sender<Result<(), RequestError>>>,
     /// The results of the requests that have completed in this turn.
     completed: Vec<(RequestId, Result<(), RequestError>)>,
     requests: u64,
     catalog: watch::Receiver<Catalog>,
-    /// Whether the catalog is another one, and whether more than dates of entries is different.
+    /// `Some` if the catalog has changed in this turn, and `Some(true)` if the change affects more
+    /// than timestamps.
     catalog_changed: Option<bool>,
     /// Whether an RTT was measured in this turn.
     rtt_measured: bool,
@@ -300,7 +302,8 @@ impl Host for Worker {
 
     fn end_turn(&mut self, machine: &SharedMachine) -> ControlFlow<()> {
         if let Some(content) = self.catalog_changed.take() {
-            // Dates alone wake nobody: in a network of thousands some entry is renewed all the time.
+            // Renewals do not wake watchers, because they occur constantly in a network of
+            // thousands of nodes.
             machine.publish(content, std::mem::take(&mut self.rtt_measured));
         }
         // Reply after publishing the catalog, so that a caller observes its own change.
@@ -319,7 +322,8 @@ impl Host for Worker {
 }
 
 impl Worker {
-    /// Measures the round-trip time to `peer` over a connection that is there, or else over a new one.
+    /// Measures the round-trip time to `peer` on an existing connection, or on a new one if there
+    /// is none.
     fn probe(&self, peer: PeerId) {
         let (connections, events) = (self.connections.clone(), self.events.clone());
         self.receiving.spawn("probe", async move {
@@ -370,7 +374,7 @@ impl Worker {
             // The tickets worker logs `TicketRejected`.
             _ => {}
         }
-        // Fails only where nobody listens.
+        // Sending fails only if there are no subscribers.
         let _ = self.notices.send(event);
     }
 }

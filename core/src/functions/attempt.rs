@@ -1,4 +1,4 @@
-//! One attempt of a call, at one handler.
+//! The caller's side of the link to a handler during one attempt of a call.
 
 use bytes::Bytes;
 use smalti_base::id::Incarnation;
@@ -10,9 +10,9 @@ use super::call::Calls;
 use crate::connections::LinkError;
 use crate::connections::link::{Link, LinkReceiver, LinkSender};
 
-/// The answer of a handler to a call.
+/// A handler's response to a call.
 pub(super) enum Answer {
-    /// It has not begun.
+    /// The handler refused the call without starting the function.
     Refused(CallRefusal),
     /// A reply, and whether more may follow.
     Reply(Bytes, bool),
@@ -20,23 +20,24 @@ pub(super) enum Answer {
     Failed(Bytes),
     /// No more replies follow.
     End,
-    /// The function has run, and there is no reply.
+    /// The function has run but produced no reply.
     NoReply,
 }
 
-/// A call that a handler has.
+/// A call whose request has been sent to a handler.
 pub(super) struct Sent {
-    /// Dropping it tells the handler that nobody waits any more.
+    /// Dropping the receiver cancels the call at the handler.
     receiver: LinkReceiver<Calls>,
     sender: LinkSender<Calls>,
-    /// The handler's types, where they are others.
+    /// The handler's types, if they differ from the caller's.
     types: Option<Types>,
-    /// The message that has come, but for its payload.
+    /// A received message whose payload has not been read yet.
     begun: Option<Message>,
 }
 
 impl Sent {
-    /// Hands a call to a handler. Where that fails the function cannot have run: the request is not whole there.
+    /// Sends a call to a handler. If this fails, the function cannot have run, because the handler
+    /// has not received the complete request.
     pub(super) async fn by(
         link: Link<Calls>,
         call: Call,
@@ -61,7 +62,7 @@ impl Sent {
             .as_ref()
             .is_some_and(|it| !matches!(it, Message::Refused(_)))
         {
-            let error = "a handler answers a request that it does not have".to_owned();
+            let error = "the handler replied before it received the request".to_owned();
             return Err(receiver.violation(LinkError::Violation(error)));
         }
         Ok(Self {
@@ -72,7 +73,7 @@ impl Sent {
         })
     }
 
-    /// The run of the node that has it.
+    /// Returns the incarnation of the handler's node.
     pub(super) fn run(&self) -> Incarnation {
         self.sender.incarnation()
     }
@@ -82,7 +83,7 @@ impl Sent {
         self.receiver.stop(code);
     }
 
-    /// The handler's next answer. Cancellation safe.
+    /// Waits for the handler's next response. Cancel safe.
     pub(super) async fn answer(&mut self) -> Result<Answer, LinkError> {
         loop {
             let peer = self.receiver.peer();

@@ -8,18 +8,18 @@ use super::error::CallError;
 use super::handler::HandlerBuilder;
 use crate::Network;
 
-/// A function under the name of a type. [`function!`](crate::function) makes these.
+/// A type that names a function. Use [`function!`](crate::function) to implement this trait.
 pub trait FunctionDef {
-    /// What it is asked.
+    /// The request type.
     type Request: Datum;
-    /// What it replies.
+    /// The reply type.
     type Reply: Datum;
-    /// What it fails with.
+    /// The application error type.
     type Error: Datum;
 
-    /// Its id.
+    /// The id of the function.
     const ID: FunctionId;
-    /// Whether it does no more when it runs twice than when it runs once.
+    /// Whether the function is idempotent, so that a call can be retried after its handler fails.
     const IS_IDEMPOTENT: bool;
 
     /// Applies the declared options to a handler. By default there are none.
@@ -36,12 +36,12 @@ pub trait FunctionDef {
         caller
     }
 
-    /// Prepares to serve it.
+    /// Returns a handler builder with the declared id and options.
     fn handler(network: &Network) -> HandlerBuilder<Self::Request, Self::Reply, Self::Error> {
         Self::configure_handler(network.functions().handler(Self::ID))
     }
 
-    /// Prepares to call it.
+    /// Returns a caller builder with the declared id and options.
     fn caller(network: &Network) -> CallerBuilder<Self::Request, Self::Reply, Self::Error> {
         let caller = Self::configure_caller(network.functions().caller(Self::ID));
         match Self::IS_IDEMPOTENT {
@@ -51,10 +51,11 @@ pub trait FunctionDef {
     }
 }
 
-/// The errors of a declared function's calls.
+/// The error type of calls to a declared function.
 pub type ErrorOf<F> = CallError<<F as FunctionDef>::Error>;
 
-/// Declares a function: a type that stands for it, with its types and its id, so that callers and handlers agree.
+/// Declares a type that names a function, so that callers and handlers use the same types, id and
+/// options.
 ///
 /// The signature is `fn(Request) -> Reply`, or `fn(Request) -> Result<Reply, Error>`.
 ///
@@ -74,28 +75,29 @@ pub type ErrorOf<F> = CallError<<F as FunctionDef>::Error>;
 /// | `timeout: DURATION` | Sets the [timeout](CallerBuilder::with_timeout) of a call. |
 /// | `max_concurrent: N` | Limits [running calls](HandlerBuilder::with_max_concurrent). |
 ///
+/// # Examples
 /// ```
 /// use serde::{Deserialize, Serialize};
-/// use smalti_core::declare::FunctionDef;
-/// use smalti_core::functions::{CallError, Handler, HandlerError};
-/// use smalti_core::{Network, function};
+/// use smalti::declare::FunctionDef;
+/// use smalti::functions::{CallError, Handler, HandlerError};
+/// use smalti::{Network, function};
 ///
 /// #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 /// pub struct NoPrice;
 ///
 /// function! {
-///     /// What a thing costs, in cents.
+///     /// Returns the price of a product, in cents.
 ///     pub Price = fn(String) -> Result<u64, NoPrice>, "shop.price", idempotent
 /// }
 /// function!(pub Length = fn(String) -> u64, "shop.length");
 ///
 /// fn serve(network: &Network) -> Result<Handler, HandlerError> {
-///     Price::handler(network).serve(|thing, _call| async move {
-///         if thing == "bread" { Ok(310) } else { Err(NoPrice) }
+///     Price::handler(network).serve(|product, _call| async move {
+///         if product == "bread" { Ok(310) } else { Err(NoPrice) }
 ///     })
 /// }
 ///
-/// async fn ask(network: &Network) -> Result<u64, CallError<NoPrice>> {
+/// async fn bread_price(network: &Network) -> Result<u64, CallError<NoPrice>> {
 ///     Price::caller(network).build().call("bread".to_owned()).await
 /// }
 /// ```

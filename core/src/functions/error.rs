@@ -1,4 +1,4 @@
-//! What can go wrong with functions.
+//! The error types of functions.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ use smalti_messaging::datum::{Datum, DecodeError, EncodeError};
 use smalti_messaging::functions::call::Failure;
 use smalti_messaging::functions::{CallRefusal, FUNCTIONS_MAX, PAYLOAD_LEN_MAX};
 
-/// The error of a function that has none.
+/// The error type of a function that cannot fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Never {}
 
@@ -35,16 +35,16 @@ impl Datum for Never {
     }
 }
 
-/// A value is not sent.
+/// The reason why a request, reply or error cannot be sent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Unsendable {
-    #[error("it cannot be encoded: {0}")]
+    #[error("the value cannot be encoded: {0}")]
     Encode(#[source] EncodeError),
-    #[error("it has {0} bytes; {PAYLOAD_LEN_MAX} are the most")]
+    #[error("a value of {0} bytes exceeds the maximum of {PAYLOAD_LEN_MAX}")]
     TooLarge(usize),
 }
 
-/// A request, a reply or an error as it is sent.
+/// Encodes a request, reply or error, and checks its size.
 pub(super) fn payload(datum: &impl Datum) -> Result<Bytes, Unsendable> {
     let mut out = BytesMut::new();
     datum.encode(&mut out).map_err(Unsendable::Encode)?;
@@ -63,11 +63,25 @@ impl<E> From<Unsendable> for CallError<E> {
     }
 }
 
-/// A call has no reply. `E` is the error that the function itself gives.
+/// An error from calling a function. `E` is the function's own error type.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::functions::CallError;
+///
+/// let caller = network.functions().caller::<String, u64, String>("shop.price").build();
+/// match caller.call("bread".to_owned()).await {
+///     Ok(price) => println!("bread costs {price}"),
+///     Err(CallError::Application(reason)) => println!("no price: {reason}"),
+///     Err(error) => println!("the call failed: {error}"),
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError<E> {
-    /// The function has run, and gives this error.
+    /// The function has run and returned this error.
     ///
     /// `Display` prints the value's `Debug` representation, escaped and truncated. `CallError<E>`
     /// therefore implements `Error` for every `E` that implements `Debug`, including `()`.
@@ -75,13 +89,14 @@ pub enum CallError<E> {
     /// No handler was reachable before the timeout. If the caller requires a ticket, only handlers
     /// with a valid ticket count. The function has not run.
     Unavailable,
-    /// All handlers that there are refuse the call. It has not run.
+    /// All handlers refused the call. The function has not run.
     Rejected(CallRefusal),
-    /// All handlers had as much to do as they may until the time was over. It has not run.
+    /// All handlers were at capacity until the timeout. The function has not run.
     Busy,
-    /// The time was over while a handler had the call. It may have run, and its handler was told to give it up.
+    /// The call timed out after a handler had received it, and was cancelled. The function may have
+    /// run.
     TimedOut,
-    /// The handler was lost while it had the call. It may have run.
+    /// The handler failed or became unreachable during the call. The function may have run.
     Unknown,
     /// The handler cancelled the call because this node's ticket expired, was removed, or is no
     /// longer accepted. The function may have run.
@@ -89,13 +104,14 @@ pub enum CallError<E> {
     /// This node cancelled the call because the handler's ticket expired, was removed, or is no
     /// longer accepted. The function may have run.
     HandlerTicketExpired,
-    /// The function has run, and there is no reply: it gives none, has panicked, or gives one that cannot be sent. The log of its node says which.
+    /// The function has run but produced no reply, because it yielded none, panicked, or returned a
+    /// reply that cannot be sent. The log of the handler's node has the reason.
     NoReply,
-    /// The request cannot be encoded. It was not sent.
+    /// The request cannot be encoded and was not sent.
     Encode(#[source] EncodeError),
-    /// The request is too long. It was not sent.
+    /// The encoded request has this many bytes, which is too large. The request was not sent.
     TooLarge(usize),
-    /// The function has run, and the reply is of a type that cannot be read here.
+    /// The function has run, but its reply cannot be decoded as the local type.
     Decode(#[source] DecodeError),
     /// The node is shutting down. The call was not sent.
     ShuttingDown,
@@ -128,7 +144,7 @@ impl<E: fmt::Debug> fmt::Display for CallError<E> {
                 write!(f, "the function returned an error: {error}")
             }
             Self::Unavailable => f.write_str("no node that serves the function can be reached"),
-            Self::Rejected(refusal) => write!(f, "the call is refused: {refusal}"),
+            Self::Rejected(refusal) => write!(f, "the call was refused: {refusal}"),
             Self::Busy => f.write_str("all handlers are busy"),
             Self::TimedOut => f.write_str("the call has timed out"),
             Self::Unknown => f.write_str("the handler was lost, and may have run the function"),
@@ -138,13 +154,13 @@ impl<E: fmt::Debug> fmt::Display for CallError<E> {
             Self::HandlerTicketExpired => f.write_str(
                 "the call was cancelled: the handler's ticket has expired or is no longer accepted",
             ),
-            Self::NoReply => f.write_str("the function has run, and gives no reply"),
+            Self::NoReply => f.write_str("the function ran but produced no reply"),
             Self::Encode(error) => write!(f, "the request cannot be encoded: {error}"),
             Self::TooLarge(len) => write!(
                 f,
-                "the request has {len} bytes; {PAYLOAD_LEN_MAX} are the most"
+                "a request of {len} bytes exceeds the maximum of {PAYLOAD_LEN_MAX}"
             ),
-            Self::Decode(error) => write!(f, "the reply cannot be read: {error}"),
+            Self::Decode(error) => write!(f, "the reply cannot be decoded: {error}"),
             Self::ShuttingDown => f.write_str("the node is shutting down"),
             Self::Cancelled => f.write_str("the dispatcher was dropped before the job started"),
         }
@@ -152,7 +168,8 @@ impl<E: fmt::Debug> fmt::Display for CallError<E> {
 }
 
 impl<E> CallError<E> {
-    /// Whether the function may have run. Where it has not, the call can be made again whatever it does.
+    /// Returns whether the function may have run. If not, the call is safe to retry even if the
+    /// function is not idempotent.
     #[must_use]
     pub const fn may_have_run(&self) -> bool {
         match self {
@@ -174,15 +191,15 @@ impl<E> CallError<E> {
     }
 }
 
-/// A function cannot be served.
+/// An error from starting to serve a function.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum HandlerError {
-    /// This node serves it already.
-    #[error("this node serves function {} already", .0.label())]
+    /// This node already serves the function.
+    #[error("this node already serves function {}", .0.label())]
     AlreadyServed(FunctionId),
-    /// This node serves as many functions as an entry of the catalog can name.
-    #[error("this node serves {FUNCTIONS_MAX} functions already, and no more can be announced")]
+    /// This node already serves the maximum number of functions that a catalog entry can list.
+    #[error("this node already serves the maximum of {FUNCTIONS_MAX} functions")]
     TooMany,
     /// The node is shutting down.
     #[error("the node is shutting down")]

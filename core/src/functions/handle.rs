@@ -1,4 +1,4 @@
-//! The public handle of functions, and what a node serves.
+//! The public handle of functions, and the registry of the functions that a node serves.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,6 +25,19 @@ use crate::task::Tasks;
 use crate::tickets::Gates;
 
 /// Serves and calls functions (RPC). Clones share their state.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::functions::Never;
+///
+/// let functions = network.functions();
+/// let builder = functions.handler::<u64, u64, Never>("double");
+/// let _handler = builder.serve(|n, _call| async move { Ok(n * 2) })?;
+/// let caller = functions.caller::<u64, u64, Never>("double").build();
+/// assert_eq!(caller.call(21).await?, 42);
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 #[doc(alias("rpc"))]
 pub struct Functions(pub(super) Arc<Shared>);
@@ -45,7 +58,7 @@ pub(super) struct Shared {
 #[derive(Default)]
 struct Registry {
     served: BTreeMap<FunctionId, Registered>,
-    /// Where a handler takes the place of another, it knows what that has done.
+    /// The outcomes of calls with a key. A handler that replaces another inherits its outcomes.
     outcomes: BTreeMap<FunctionId, Arc<Mutex<Outcomes<Awaited>>>>,
     /// The time of the newest call among the outcomes that were released.
     released_at: Option<Instant>,
@@ -70,7 +83,7 @@ impl Registry {
         });
     }
 
-    /// Returns the outcomes of `function`, which the node serves in the run `run`.
+    /// Returns the outcomes of `function`, which the node serves in the incarnation `run`.
     fn outcomes(
         &mut self,
         now: Instant,
@@ -105,7 +118,7 @@ struct Registered {
     generation: u64,
 }
 
-/// What the functions of a node rest on.
+/// The node services that functions depend on.
 pub(crate) struct Foundation<'a> {
     pub(crate) tasks: &'a Tasks,
     pub(crate) connections: &'a Connections,
@@ -114,7 +127,7 @@ pub(crate) struct Foundation<'a> {
     pub(crate) listener: Listener<Calls>,
 }
 
-/// Starts to take calls. Nothing is served yet.
+/// Starts accepting calls. No function is served yet.
 pub(crate) fn start(foundation: Foundation<'_>) -> Functions {
     let functions = Functions(Arc::new(Shared {
         tasks: foundation.tasks.child(),
@@ -135,18 +148,18 @@ pub(crate) fn start(foundation: Foundation<'_>) -> Functions {
 }
 
 impl Functions {
-    /// The functions that this node serves, in ascending order.
+    /// Returns the functions that this node serves, in ascending order.
     #[must_use]
     pub fn served(&self) -> Vec<FunctionId> {
         self.registry().served.keys().copied().collect()
     }
 
-    /// What was counted of the node's functions.
+    /// Returns the metrics of the node's functions.
     pub(crate) fn metrics(&self) -> Vec<FunctionMetrics> {
         self.0.meters.read(FunctionMetrics::new)
     }
 
-    /// Serves a function from now on; gives what ends that.
+    /// Registers and announces a function. Returns the generation that identifies the registration.
     pub(super) fn enter(
         &self,
         function: FunctionId,
@@ -181,7 +194,7 @@ impl Functions {
         Ok(generation)
     }
 
-    /// What the calls with a key have come to.
+    /// Returns the stored outcomes of the calls to `function` that have a key.
     pub(super) fn outcomes(&self, function: FunctionId) -> Arc<Mutex<Outcomes<Awaited>>> {
         let (now, run) = (
             self.0.tasks.runtime().now(),

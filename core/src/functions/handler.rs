@@ -1,4 +1,4 @@
-//! How a function is served, as applications say it.
+//! The handler and its builder.
 
 use std::future::Future;
 use std::marker::PhantomData;
@@ -19,9 +19,21 @@ use crate::tickets::{TicketValidator, Validators};
 
 /// A handle that serves a function until it is dropped.
 ///
-/// After the drop, running calls continue, queued calls move to other handlers, and the function can
-/// be served again immediately.
-#[must_use = "the function is served for as long as this is there"]
+/// After the drop, running calls continue, queued calls move to other handlers, and the function
+/// can be served again immediately.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::functions::Never;
+///
+/// let builder = network.functions().handler::<u64, u64, Never>("double");
+/// let handler = builder.serve(|n, _call| async move { Ok(n * 2) })?;
+/// println!("{} calls served", handler.stats().served());
+/// drop(handler); // Stops serving the function.
+/// # Ok(()) }
+/// ```
+#[must_use = "the function is served only until the handler is dropped"]
 pub struct Handler {
     functions: Functions,
     function: FunctionId,
@@ -36,7 +48,7 @@ impl std::fmt::Debug for Handler {
 }
 
 impl Handler {
-    /// The function.
+    /// Returns the id of the served function.
     #[must_use]
     pub const fn function(&self) -> FunctionId {
         self.function
@@ -58,6 +70,14 @@ impl Drop for Handler {
 impl Functions {
     /// Returns a builder for a handler of `function`. Declare the function with
     /// [`function!`](crate::function) so that callers and handlers agree on its types.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// let builder = network.functions().handler::<u64, u64, ()>("double");
+    /// let _handler = builder.serve(|n, _call| async move { n.checked_mul(2).ok_or(()) })?;
+    /// # Ok(()) }
+    /// ```
     pub fn handler<Q: Datum, R: Datum, E: Datum>(
         &self,
         function: impl Into<FunctionId>,
@@ -66,7 +86,21 @@ impl Functions {
     }
 }
 
-/// How a function is served. What is not set keeps its default.
+/// A builder for a [`Handler`], returned by [`Functions::handler`].
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::functions::Never;
+///
+/// let _handler = network
+///     .functions()
+///     .handler::<u64, u64, Never>("double")
+///     .with_max_concurrent(8)
+///     .with_max_waiting(100)
+///     .serve(|n, _call| async move { Ok(n * 2) })?;
+/// # Ok(()) }
+/// ```
 #[must_use = "nothing is served before `serve` is called"]
 pub struct HandlerBuilder<Q, R, E> {
     functions: Functions,
@@ -93,17 +127,26 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
         }
     }
 
-    /// Takes only calls of nodes that have a [ticket](crate::tickets) which `validator` takes; where this is called several times, a good ticket for each.
+    /// Accepts only calls from nodes with a [ticket](crate::tickets) that `validator` accepts. If
+    /// this method is called several times, the node needs a valid ticket for each validator.
     ///
     /// If the caller's ticket expires during a call, the function's future is dropped and the call
     /// fails with [`CallerTicketExpired`](super::CallError::CallerTicketExpired). A function that
-    /// runs [to the end](Self::run_to_completion) continues, but its replies are not sent.
+    /// runs [to completion](Self::run_to_completion) continues, but its replies are not sent.
     pub fn require_ticket(mut self, validator: impl TicketValidator) -> Self {
         self.validators.push(validator);
         self
     }
 
-    /// The most calls that run at a time. Default: 256.
+    /// Sets the maximum number of calls that run concurrently. The default is 256.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.functions().handler::<u64, u64, ()>("double");
+    /// let _handler = builder.with_max_concurrent(8).serve(|n, _| async move { Ok(n * 2) })?;
+    /// # Ok(()) }
+    /// ```
     pub const fn with_max_concurrent(mut self, calls: usize) -> Self {
         self.settings.max_concurrent = calls;
         self
@@ -118,17 +161,34 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
         self
     }
 
-    /// Lets calls run to their end, also where the caller has given up or is gone. By default their future is dropped then, at the next point where it waits. Calls with a key
-    /// always run to their end, so that a repetition finds it.
+    /// Lets calls run to completion even if the caller has cancelled them or is unreachable.
+    ///
+    /// By default, the function's future is then dropped at its next await point. Calls with an
+    /// idempotency key always run to completion, so that a retry finds their outcome.
     pub const fn run_to_completion(mut self) -> Self {
         self.settings.runs_to_end = true;
         self
     }
 
-    /// Serves the function by `run`. Other nodes find it by the catalog, from now on until the [`Handler`] is dropped.
+    /// Serves the function with `run`, and announces it in the catalog until the [`Handler`] is
+    /// dropped.
     ///
     /// # Errors
-    /// [`HandlerError`], for example where this node serves the function already.
+    /// Fails without effect if this node already serves the function, serves the maximum number of
+    /// functions, or is shutting down.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// let builder = network.functions().handler::<String, u64, String>("shop.price");
+    /// let _handler = builder.serve(|product, _call| async move {
+    ///     match product.as_str() {
+    ///         "bread" => Ok(310),
+    ///         _ => Err(format!("unknown product: {product}")),
+    ///     }
+    /// })?;
+    /// # Ok(()) }
+    /// ```
     pub fn serve<F, T>(self, run: F) -> Result<Handler, HandlerError>
     where
         F: Fn(Q, CallContext) -> T + Send + Sync + 'static,
@@ -139,10 +199,22 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
         })
     }
 
-    /// Like [`serve`](Self::serve), for a function that gives several replies, one by one, up to the first error.
+    /// Serves a streaming function, whose replies are sent until its stream ends or yields an
+    /// error.
     ///
     /// # Errors
-    /// As [`serve`](Self::serve).
+    /// Fails under the same conditions as [`serve`](Self::serve).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// use futures_util::stream;
+    /// use smalti::functions::Never;
+    ///
+    /// let builder = network.functions().handler::<u64, u64, Never>("count");
+    /// let _handler = builder.serve_many(|n, _call| stream::iter((0..n).map(Ok)))?;
+    /// # Ok(()) }
+    /// ```
     pub fn serve_many<F, S>(self, run: F) -> Result<Handler, HandlerError>
     where
         F: Fn(Q, CallContext) -> S + Send + Sync + 'static,
@@ -181,7 +253,7 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
     }
 }
 
-/// A single reply, as a stream.
+/// Adapts a future to a stream with a single reply.
 struct One<T> {
     run: Option<Pin<Box<T>>>,
 }

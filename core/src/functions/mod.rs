@@ -2,7 +2,27 @@
 //!
 //! A [`Handler`] serves a function and announces it in the catalog. A [`Caller`] on any node,
 //! including the same one, calls the function, and a [`Dispatcher`] distributes calls as jobs.
-//! A function runs at most once per call, unless it is declared idempotent.
+//!
+//! # Examples
+//! ```no_run
+//! # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+//! use smalti::declare::FunctionDef;
+//!
+//! smalti::function!(Double = fn(u64) -> u64, "math.double", idempotent);
+//!
+//! let _handler = Double::handler(&network).serve(|n, _call| async move { Ok(n * 2) })?;
+//! let caller = Double::caller(&network).build();
+//! assert_eq!(caller.call(21).await?, 42);
+//! # Ok(()) }
+//! ```
+//!
+//! # Guarantees
+//! - **At-most-once execution.** A function runs at most once per call, unless it is declared
+//!   [idempotent](CallerBuilder::idempotent). After an error, [`CallError::may_have_run`] reports
+//!   whether it may have run.
+//! - **Timeouts.** Every call has a timeout, which covers its retries and is 30 s by default.
+//! - **Backpressure.** A handler limits its running and queued calls. Requests and replies are
+//!   limited to [`PAYLOAD_LEN_MAX`] bytes each.
 
 mod attempt;
 mod call;

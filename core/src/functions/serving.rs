@@ -1,4 +1,4 @@
-//! One call at its handler: whether there is room for it, its deadline, and its replies.
+//! The handler's side of a call: admission, the deadline and the replies.
 
 use std::any::Any;
 use std::marker::PhantomData;
@@ -34,15 +34,16 @@ use crate::task::Tasks;
 use crate::tickets::{Gate, while_admitted};
 use crate::watch;
 
-/// The bytes of requests that a handler has at a time, in KiB.
+/// The maximum total size of the requests that a handler holds, in KiB.
 const REQUESTS_KIB: usize = 64 << 10;
-/// A call never runs longer, whatever its caller says.
+/// The maximum duration of a call, regardless of the caller's timeout.
 const CALL_TIME_MAX: Duration = Duration::from_secs(24 * 3_600);
-/// A caller whose tickets are not known by then is sent elsewhere.
+/// The timeout for validating a caller's tickets, after which the call is refused as busy.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for which a slot is held for a dispatcher, in addition to four round trips.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(1);
-/// A request or a reply must go over within this time, plus the time that its length takes at `TRANSFER_PER_SECOND`. Without a limit, one slow caller could hold the room of all others.
+/// The base timeout for transferring a request or reply, which is extended according to
+/// `TRANSFER_PER_SECOND`. Without a limit, one slow caller could occupy all capacity.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The lowest rate that is allowed for a request or a reply, in bytes per second.
 const TRANSFER_PER_SECOND: usize = 256 << 10;
@@ -52,6 +53,17 @@ fn transfer_timeout(len: usize) -> Duration {
 }
 
 /// Information about the call that a handler is serving.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// let builder = network.functions().handler::<u64, u64, ()>("double");
+/// let _handler = builder.serve(|n, call| async move {
+///     println!("attempt {} from {}", call.attempt, call.caller);
+///     Ok(n * 2)
+/// })?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct CallContext {
@@ -70,7 +82,7 @@ pub struct CallContext {
     tickets: Option<EntryVersion>,
 }
 
-/// How a handler serves.
+/// The settings of a handler.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Settings {
     pub(super) max_concurrent: usize,
@@ -90,36 +102,36 @@ impl Default for Settings {
     }
 }
 
-/// What a function has panicked with.
+/// The payload of a panic in the function.
 type Panic = Box<dyn Any + Send>;
 
-/// A function that is served.
+/// The state of a served function.
 pub(super) struct Server<Q, F> {
     tasks: Tasks,
     function: FunctionId,
     settings: Settings,
-    /// The fingerprint of its types.
+    /// The digest of the function's types.
     schema: Digest,
-    /// Its types, for callers that have others.
+    /// The reply and error schemas, for callers that have different types.
     types: Types,
     gate: Option<Gate>,
     run: F,
-    /// For calls that were let in, whether they run or wait.
+    /// Limits the admitted calls, both running and queued.
     places: Arc<Semaphore>,
     running: Arc<Semaphore>,
     requests: Arc<Semaphore>,
-    /// Of all handlers that the node has had for the function.
+    /// The outcomes of calls with a key, shared by all handlers of the function on this node.
     outcomes: Arc<Mutex<Outcomes<Awaited>>>,
     meter: Arc<FunctionMeter>,
     pub(super) counters: Arc<Counters>,
     request: PhantomData<fn(Q)>,
 }
 
-/// Room for a call, until it is over.
+/// The permits that a call holds until it ends.
 struct Room {
-    /// Among the calls, and for the request.
+    /// The permits for an admitted call and for the size of its request.
     place: (OwnedSemaphorePermit, OwnedSemaphorePermit),
-    /// Among those that run.
+    /// The permit for a running call.
     running: OwnedSemaphorePermit,
 }
 
@@ -186,7 +198,7 @@ where
         let arrived = self.now();
         let deadline = arrived + call.left.min(CALL_TIME_MAX);
         let taken = crate::select! {
-            // It has given up.
+            // The caller has cancelled the call.
             _ = sender.stopped() => return,
             taken = self.by(deadline, self.take(caller, &call, &mut receiver, &mut permit, slot)) => taken,
         };
@@ -198,7 +210,7 @@ where
                 drop(receiver);
                 return refuse(sender, refusal, &self.tasks).await;
             }
-            // The caller has given up.
+            // The caller has cancelled the call, or the call has timed out.
             Some(Ok(None)) | None => return,
         };
         let context = CallContext {
@@ -292,7 +304,8 @@ where
         if call.key.is_some() && self.settings.gives_many {
             return Err(CallRefusal::KeyRefused);
         }
-        // Safety: the encoding has no names in it, so that a request of other types could be read as something else.
+        // Safety: the encoding contains no field names, so a request of a different type could be
+        // misinterpreted.
         if call.schema != self.schema && call.request.is_none() {
             return Err(CallRefusal::SchemaRequired);
         }
@@ -303,12 +316,13 @@ where
         let place = place.map_err(|_| CallRefusal::Busy)?;
         let len = (call.len as usize).min(PAYLOAD_LEN_MAX);
         let held = len + call.request.as_ref().map_or(0, Described::len);
-        // Each call counts for something, however short its request is.
+        // Every call counts for at least 1 KiB.
         let kib = u32::try_from(held / 1_024 + 1).unwrap_or(u32::MAX);
         let held = self.requests.clone().try_acquire_many_owned(kib);
         let held = held.map_err(|_| CallRefusal::Busy)?;
         *permit = None;
-        // All of it is taken in before the call waits for its turn: what lies unread on a connection keeps others from sending theirs.
+        // Read the whole request before queueing, because unread data on a connection blocks the
+        // requests of other calls.
         let reading = receiver.recv_payload(len);
         let read_in = self
             .tasks
@@ -327,7 +341,7 @@ where
                 running.map_err(|_| CallRefusal::UnknownFunction)?
             }
         };
-        // Its ticket may have expired while it has waited.
+        // The caller's ticket may have expired while the call was queued.
         self.authorize(&caller, call.tickets).await?;
         let room = Room {
             place: (place, held),
@@ -377,7 +391,7 @@ where
         }
     }
 
-    /// What the function gives, up to where it panics.
+    /// Runs the function and returns its replies. A panic ends the stream.
     fn replies(
         &self,
         request: Q,
@@ -387,7 +401,7 @@ where
         AssertUnwindSafe(stream::once(begun).flatten()).catch_unwind()
     }
 
-    /// Runs the function for as long as the caller wants its replies, or to its end.
+    /// Runs the function until the caller cancels the call, or to completion if so configured.
     async fn run_for(
         &self,
         request: Q,
@@ -485,7 +499,8 @@ where
         Ok(false)
     }
 
-    /// Runs the function for a call that has a key, unless that was done; and tells the caller what it came to.
+    /// Runs the function for a call with a key unless it has already started, and sends the
+    /// outcome.
     async fn run_once(
         self: &Arc<Self>,
         request: Q,
@@ -516,7 +531,7 @@ where
             }
             Known::New => {
                 let server = self.clone();
-                // It goes on where the caller is lost: a repetition is to find it.
+                // The function continues if the caller is lost, so that a retry finds the outcome.
                 self.tasks.spawn("call with a key", async move {
                     let panic = server.decide(request, context, call, &decided).await;
                     drop(running);
@@ -528,7 +543,7 @@ where
             }
         };
         let told = async {
-            // Fails only where the node shuts down.
+            // This fails only if the node shuts down.
             let outcome = awaited.wait_for(Option::is_some).await.ok()?.clone()?;
             let limit = transfer_timeout(outcome.len());
             let telling = outcome.to(&mut sender);
@@ -542,7 +557,7 @@ where
         reset_if_expired(told, &mut sender);
     }
 
-    /// Runs the function to its end, and keeps what it has come to.
+    /// Runs the function to completion and stores the outcome.
     async fn decide(
         &self,
         request: Q,
@@ -611,7 +626,7 @@ fn reset_if_expired<T>(output: Option<T>, sender: &mut LinkSender<Calls>) -> Opt
     output
 }
 
-/// The request, or why it cannot be read.
+/// Decodes the request, or describes why its type is incompatible.
 fn read<Q: Datum>(call: &Call, bytes: Bytes) -> Result<Q, Difference> {
     let read = match &call.request {
         Some(written) => written.read(bytes),
@@ -622,7 +637,7 @@ fn read<Q: Datum>(call: &Call, bytes: Bytes) -> Result<Q, Difference> {
         let unreadable = || Difference {
             path: "request".to_owned(),
             remote: error.to_string(),
-            local: "a type that cannot read it".to_owned(),
+            local: "an incompatible type".to_owned(),
         };
         known.unwrap_or_else(unreadable).shortened()
     })

@@ -26,7 +26,6 @@ const TICKET_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// # Examples
 /// ```
-/// # use smalti_core as smalti;
 /// use smalti::groups::{GroupCredentials, GroupKey, Operation, OperationError};
 /// use smalti::{Network, PeerId};
 ///

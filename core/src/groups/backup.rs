@@ -1,4 +1,4 @@
-//! Backups: the state of a group outside the group, and how it comes back.
+//! Taking and restoring backups of a group's state.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -23,22 +23,36 @@ use super::query::{Consistency, State};
 use super::registry::Groups;
 use crate::runtime::run_blocking;
 
-/// A file that holds a backup begins so.
+/// The prefix of a backup file.
 const MAGIC: &[u8] = b"smalti backup 1\n";
 
-/// Bytes of a digest.
+/// The length of a digest, in bytes.
 const DIGEST_LEN: usize = 32;
 
-/// So many bytes are in one chunk of the state, about.
+/// The approximate size of a chunk of the state, in bytes.
 const CHUNK_LEN: usize = 64 << 10;
 
-/// So many bytes of a state go in one command.
+/// The maximum number of state bytes in one restore command.
 const PART_LEN: usize = 256 << 10;
 
-/// So many of them are on their way.
+/// The maximum number of restore commands in flight.
 const PARTS_UNDER_WAY: usize = 16;
 
-/// The state of a group at one moment, outside the group. See [`Groups::backup`].
+/// A point-in-time copy of a group's state, taken with [`Groups::backup`].
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(
+/// #     network: smalti::Network,
+/// #     group: smalti::Group,
+/// # ) -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::groups::Backup;
+///
+/// let backup = network.groups().backup(group.id()).await?;
+/// let bytes = backup.to_bytes();
+/// assert_eq!(Backup::from_bytes(&bytes)?, backup);
+/// # Ok(()) }
+/// ```
 #[derive(Clone, PartialEq, Eq)]
 pub struct Backup {
     about: About,
@@ -81,34 +95,34 @@ impl Backup {
         format!("{}-{generation}-{index}.backup", self.about.group.short())
     }
 
-    /// The group that it is of.
+    /// Returns the id of the group that was backed up.
     #[must_use]
     pub const fn group(&self) -> GroupId {
         self.about.group
     }
 
-    /// The name of that group on the node that has taken it.
+    /// Returns the name of the group on the node that took the backup.
     #[must_use]
     pub const fn name(&self) -> &str {
         &self.about.name
     }
 
-    /// The last entry that its state includes.
+    /// Returns the version of the last log entry that the backup includes.
     #[must_use]
     pub const fn version(&self) -> Version {
         self.about.version
     }
 
-    /// When it was taken, by the clock of the node.
+    /// Returns the time at which the backup was taken, according to the node's clock.
     #[must_use]
     pub const fn created_at(&self) -> WallTime {
         self.about.taken
     }
 
-    /// The bytes of a file that holds it. Later versions of Smalti can read it too.
+    /// Encodes the backup in its file format, which later versions of Smalti can also read.
     ///
     /// # Panics
-    /// Never: names and byte strings can always be encoded.
+    /// This method does not panic, because names and byte strings can always be encoded.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         let encoded = wire::encode(&(&self.about, &self.state));
@@ -117,10 +131,12 @@ impl Backup {
         Bytes::from([MAGIC, &encoded, digest.as_bytes()].concat())
     }
 
-    /// The backup that a file holds.
+    /// Decodes a backup that was encoded with [`to_bytes`](Self::to_bytes).
     ///
     /// # Errors
-    /// [`InvalidBackup`].
+    /// - [`InvalidBackup::Other`] if the bytes are not a backup, or have the format of a later
+    ///   version.
+    /// - [`InvalidBackup::Damaged`] if the backup is corrupt or truncated.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, InvalidBackup> {
         let rest = bytes.strip_prefix(MAGIC).ok_or(InvalidBackup::Other)?;
         let len = rest.len().checked_sub(DIGEST_LEN);
@@ -143,46 +159,48 @@ impl fmt::Debug for Backup {
     }
 }
 
-/// Bytes that hold no backup.
+/// The error returned if bytes are not a valid backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum InvalidBackup {
-    /// They are something else.
-    #[error("it is no backup, or one of a later version of Smalti")]
+    /// The bytes are not a backup, or were written in the format of a later version of Smalti.
+    #[error("not a backup, or written by a later version of Smalti")]
     Other,
-    /// They were one, and some are missing or others.
-    #[error("it is damaged or truncated; use another backup")]
+    /// The backup is corrupt or truncated.
+    #[error("the backup is corrupt or truncated; use another backup")]
     Damaged,
-    /// They are more than a node takes from another.
-    #[error("it is longer than 4 GiB: take and restore it by Groups::backup in a program")]
+    /// The backup exceeds the maximum of 4 GiB for transfers between nodes.
+    #[error("the backup exceeds the maximum of 4 GiB; call Groups::backup and Groups::restore in the \
+         application instead")]
     TooLong,
 }
 
-/// A backup was not taken, or not put back.
+/// The error returned if a backup cannot be taken or restored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {
-    /// The node is not in the group.
-    #[error("the node is not in the group, or the group has stopped there")]
+    /// The node is not a member of the group, or the group has stopped on the node.
+    #[error("the node is not a member of the group, or the group has stopped on it")]
     NotAMember,
-    /// The node may only read.
-    #[error("the node may only read the group: tell a node that writes to it")]
+    /// The node is a read-only member.
+    #[error("the node is a read-only member of the group; use a writer instead")]
     ReadOnly,
-    /// The group does not answer now. Nothing was changed.
-    #[error("the group cannot be asked now, and nothing was changed: {0}")]
+    /// The group is currently unavailable. Nothing was changed.
+    #[error("the group is unavailable, and nothing was changed: {0}")]
     Unavailable(#[serde(deserialize_with = "text::deserialize")] String),
-    /// The backup is of a group with another state machine. Nothing was changed.
-    #[error("the backup is of a group that holds something else: their state machines differ")]
+    /// The backup was taken from a group with a different state machine. Nothing was changed.
+    #[error("the backup was taken from a group with a different state machine")]
     StateMachineMismatch,
-    /// The state cannot be read back from the backup. Nothing was changed.
-    #[error("the state cannot be read back from the backup: {0}")]
+    /// The state in the backup cannot be decoded. Nothing was changed.
+    #[error("failed to decode the state in the backup: {0}")]
     Undecodable(#[serde(deserialize_with = "text::deserialize")] String),
-    /// Somebody else puts a backup back, or the node was cut off for long. Nothing was changed.
-    #[error("it was interrupted, and nothing was changed: try again")]
+    /// Another restore was in progress, or the node was partitioned for too long. Nothing was
+    /// changed.
+    #[error("the restore was interrupted, and nothing was changed; try again")]
     Interrupted,
-    /// It may have been put back.
+    /// The outcome is unknown. The backup may have been restored.
     #[error(
-        "the group does not say in time whether the backup was put back: look before you try again"
+        "the outcome of the restore is unknown; check the group's state before you retry"
     )]
     Unknown,
 }
@@ -197,12 +215,29 @@ impl From<QueryError> for BackupError {
 }
 
 impl Groups {
-    /// Takes a backup of a group that this node is in: its state with all that was acknowledged before the call. Collections are groups too. The group goes on meanwhile.
+    /// Takes a backup of a group that this node has joined, which may be the group of a collection.
     ///
-    /// Cancellation safe.
+    /// The backup includes all writes that were acknowledged before the call. The group remains
+    /// available while the backup is taken.
     ///
     /// # Errors
-    /// [`BackupError`].
+    /// - [`BackupError::NotAMember`] if this node is not a member, or the group has stopped on it.
+    /// - [`BackupError::Unavailable`] if a linearizable read fails, for example without a quorum.
+    /// - [`BackupError::Undecodable`] if the snapshot of the state cannot be decoded again.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     network: smalti::Network,
+    /// #     group: smalti::Group,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// let backup = network.groups().backup(group.id()).await?;
+    /// std::fs::write("prices.backup", backup.to_bytes())?;
+    /// # Ok(()) }
+    /// ```
     pub async fn backup(&self, group: GroupId) -> Result<Backup, BackupError> {
         let taken = self.0.tasks.runtime().wall();
         // A sealed generation rejects strong reads, but its state no longer changes.
@@ -219,7 +254,7 @@ impl Groups {
         let chunks = run_blocking(&**self.0.tasks.runtime(), "take a backup", move || {
             frozen.chunks(CHUNK_LEN)
         });
-        let unreadable = || BackupError::Undecodable("the node's log says why".to_owned());
+        let unreadable = || BackupError::Undecodable("see the node's log for the cause".to_owned());
         let state = Replaced {
             state: chunks.await.flatten().ok_or_else(unreadable)?,
             version: version.ok_or(BackupError::NotAMember)?,
@@ -227,8 +262,12 @@ impl Groups {
         Ok(Backup::new((group, &name), machine, taken, state))
     }
 
-    /// Puts a backup in place of the state of a group that this node is in, on all members at the same moment. **What was written since the backup was taken is
-    /// lost**, unless another backup has it. Commands that come later find the state of the backup. It may be of another group, where both hold the same.
+    /// Replaces the state of a group that this node has joined with a backup, and returns the
+    /// version at which the backup was restored.
+    ///
+    /// All members restore the backup at the same log index, and later commands see its state.
+    /// **Writes since the backup was taken are lost**, unless another backup contains them. The
+    /// backup may come from another group with the same state machine.
     ///
     /// If the node is waiting for a group that no longer exists, the restore
     /// [creates](Self::create) the group. No member becomes ready before the backup is in place.
@@ -236,17 +275,37 @@ impl Groups {
     /// The members of a durable group first write their current state to a `.backup` file in their
     /// data directories.
     ///
-    /// Gives where in the history of the group it was done. Where it is dropped before it ends, it may be done all the same.
-    ///
     /// # Errors
-    /// [`BackupError`].
+    /// After [`BackupError::Unknown`], the backup may have been restored. The other errors leave
+    /// the state unchanged:
+    /// - [`BackupError::NotAMember`] or [`BackupError::ReadOnly`] if this node is not a writer.
+    /// - [`BackupError::StateMachineMismatch`] or [`BackupError::Undecodable`] if the backup does
+    ///   not match the group's state machine.
+    /// - [`BackupError::Unavailable`] or [`BackupError::Interrupted`] if the group did not commit
+    ///   all parts of the backup.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the backup may still be restored.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     network: smalti::Network,
+    /// #     group: smalti::Group,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::groups::Backup;
+    ///
+    /// let backup = Backup::from_bytes(&std::fs::read("prices.backup")?)?;
+    /// network.groups().restore(group.id(), &backup).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn restore(&self, group: GroupId, backup: &Backup) -> Result<Version, BackupError> {
         let (_, may_write) = self.standing(group).ok_or(BackupError::NotAMember)?;
         if !may_write {
             return Err(BackupError::ReadOnly);
         }
         let (machine, state) = (backup.about.machine, backup.state.clone());
-        // Members that cannot read it would stop.
+        // Validate locally first, because members that cannot decode the backup would stop.
         self.ask(group, Consistency::Weak, move |(ours, _)| {
             if ours.signature() != machine {
                 return Err(BackupError::StateMachineMismatch);
@@ -281,12 +340,12 @@ impl Groups {
         Ok(version)
     }
 
-    /// Waits until the group has a part.
+    /// Waits until the group has applied a part.
     async fn taken(&self, part: Option<oneshot::Receiver<Outcomes>>) -> Result<(), BackupError> {
         let Some(part) = part else { return Ok(()) };
         match outcome(part.await.unwrap_or_default()) {
             Ok(_) => Ok(()),
-            // Without the last step nothing has changed.
+            // The state does not change until the last step is applied.
             Err(BackupError::Unknown) => Err(BackupError::Interrupted),
             Err(error) => Err(error),
         }
@@ -301,7 +360,7 @@ impl Groups {
         let event = Event::Execute {
             term: None,
             commands: step.command(),
-            // It takes nothing from what the application's commands may count for: few are under way.
+            // Few steps are in flight, so they are not charged to the application's command budget.
             cost: 0,
             reply,
             sent: self.0.tasks.runtime().now(),
@@ -312,7 +371,7 @@ impl Groups {
         }
     }
 
-    /// The group's name, and what `read` makes of its state.
+    /// Runs `read` on the group's state, and returns the group's name with the result.
     async fn ask<R: Send + 'static>(
         &self,
         group: GroupId,
@@ -321,7 +380,7 @@ impl Groups {
     ) -> Result<(Arc<str>, R), BackupError> {
         let (reply, answer) = oneshot::channel();
         let query = Box::new(move |state: Result<State<'_>, QueryError>| {
-            // Nobody listens where the caller has gone.
+            // The caller may have dropped its future.
             let _ = reply.send(state.map_err(BackupError::from).and_then(read));
         });
         let name = self.tell_member(group, Event::Query { query, consistency });
@@ -332,20 +391,21 @@ impl Groups {
     }
 }
 
-/// A restore whose parts the members have, or some of them. Dropped, it has the members forget them.
+/// A guard for a restore in progress. Dropping it makes the members discard the parts they have.
 struct Unfinished<'a>(Option<(&'a Groups, GroupId)>);
 
 impl Drop for Unfinished<'_> {
     fn drop(&mut self) {
         if let Some((groups, group)) = self.0.take() {
-            // The digest of no state. Where the node is not in the group any more its session ends, and the parts with it.
+            // No state has this digest. If the node has left the group, its session ends, which
+            // also discards the parts.
             let digest = Digest::from_bytes([0; 32]);
             drop(groups.send(group, &RestoreStep::Put { digest }));
         }
     }
 }
 
-/// The result of one step.
+/// Returns the result of one restore step.
 fn outcome(outcomes: Outcomes) -> Result<Version, BackupError> {
     let mut result = Err(BackupError::Unknown);
     outcomes.tell(1, |ended| {
@@ -357,7 +417,7 @@ fn outcome(outcomes: Outcomes) -> Result<Version, BackupError> {
                 Err(_) => Err(BackupError::Unknown),
             },
             Some(Err(Outcome::GivenUp)) => {
-                Err(BackupError::Unavailable("it takes no commands".to_owned()))
+                Err(BackupError::Unavailable("the command timed out".to_owned()))
             }
             Some(Err(Outcome::Rejected(Rejection::Conflict(conflict)))) => {
                 Err(BackupError::Unavailable(conflict.to_string()))
@@ -392,7 +452,7 @@ mod tests {
         };
         insert("bread", 3);
         let [group] = groups.joined()[..] else {
-            panic!("there is one group");
+            panic!("expected exactly one group");
         };
         let taken = runtime.run(groups.backup(group)).unwrap();
         insert("bread", 4);
@@ -416,7 +476,7 @@ mod tests {
         let other = groups.joined().into_iter().find(|it| *it != group).unwrap();
         let refused = runtime.run(groups.restore(other, &backup));
         assert_eq!(refused, Err(BackupError::StateMachineMismatch));
-        // The same kind, with other types of elements.
+        // A collection of the same kind, but with different element types.
         let names =
             Map::<String, String>::builder(&network, StoreId::from("names")).online_writer();
         let names = runtime.run(names).unwrap();

@@ -1,4 +1,4 @@
-//! The settings of a group, before it is joined.
+//! The builder that configures and joins a group.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,14 +15,28 @@ use super::machine::{NoOp, StateMachine};
 use super::registry::Groups;
 use crate::tickets::{TicketValidator, Validators};
 
-/// Time that a command is tried for before it is given up, unless another is set.
+/// The default command timeout.
 pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Joins a group. What is not set keeps its default.
-#[must_use = "nothing is joined before `join` is awaited"]
+/// A builder that configures and joins a group. Create it with [`Groups::with_key`].
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::groups::{GroupKey, Storage};
+///
+/// let group = network
+///     .groups()
+///     .with_key(GroupKey::named("scheduler"))
+///     .with_storage(Storage::Durable)
+///     .join()
+///     .await?;
+/// # Ok(()) }
+/// ```
+#[must_use = "the group is not joined until `join` is awaited"]
 pub struct GroupBuilder<M: StateMachine> {
     joining: Joining,
-    /// The entries that are passed over.
+    /// The log entries to skip.
     skipped: BTreeSet<Position>,
     machine: M,
 }
@@ -36,9 +50,17 @@ impl<M: StateMachine> std::fmt::Debug for GroupBuilder<M> {
 impl Groups {
     /// Returns a builder that joins the group identified by `key`.
     ///
-    /// The group id does not depend on the state machine, the storage or the ticket validators.
-    /// All members must use the same state machine and kind of storage, so use a separate key for
-    /// each state machine.
+    /// The group id does not depend on the state machine, the storage or the ticket validators. All
+    /// members must use the same state machine and kind of storage, so use a separate key for each
+    /// state machine.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// let key = smalti::GroupKey::from_secret(&std::env::var("GROUP_SECRET")?);
+    /// let group = network.groups().with_key(key).join().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn with_key(&self, key: impl Into<GroupKey>) -> GroupBuilder<NoOp> {
         let key = key.into();
         GroupBuilder {
@@ -66,13 +88,25 @@ impl Groups {
 }
 
 impl<M: StateMachine> GroupBuilder<M> {
-    /// [`require_ticket`](Self::require_ticket) for each of these.
+    /// Replaces the [required tickets](Self::require_ticket) with `validators`.
     pub(crate) fn requiring(mut self, validators: Validators) -> Self {
         self.joining.validators = validators;
         self
     }
 
-    /// What the group replicates, in the state before any command. Default: [`NoOp`].
+    /// Sets the state machine that the group replicates. The default is [`NoOp`].
+    ///
+    /// `machine` must be in its initial state, before any command.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example<Counter: smalti::groups::StateMachine + Default>(
+    /// #     network: smalti::Network,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// let builder = network.groups().with_key(smalti::GroupKey::named("counter"));
+    /// let group = builder.with_state_machine(Counter::default()).join().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn with_state_machine<N: StateMachine>(self, machine: N) -> GroupBuilder<N> {
         GroupBuilder {
             joining: self.joining,
@@ -81,29 +115,38 @@ impl<M: StateMachine> GroupBuilder<M> {
         }
     }
 
-    /// Passes over an entry of the log that [every member stops at](super::Stopped::Poisoned), again after each restart. The commands in it
-    /// are refused, and nothing else is lost: none of them was acknowledged.
+    /// Skips a log entry at which [every member panics](super::Stopped::Poisoned), even after a
+    /// restart.
     ///
-    /// For an operator, and for good: **start all members with it**, also those that join later, until snapshots have been taken above
-    /// the entry. One without it stops at the entry as before.
+    /// The commands in the entry are rejected. No acknowledged write is lost, because none of those
+    /// commands was acknowledged.
+    ///
+    /// This is a repair tool for operators, and its effect is permanent. **Start all members with
+    /// this option**, including members that join later, until their snapshots include the entry. A
+    /// member without the option still stops at the entry.
     pub fn skip_entry(mut self, entry: Position) -> Self {
         self.skipped.insert(entry);
         self
     }
 
-    /// Lets only those write to the group who know this key, as this node does. Nobody else
-    /// executes commands, votes, leads, or creates the group, and members take its history from
-    /// nobody else; whoever knows the group's key alone [reads](Self::with_write_verifier). All
-    /// members must give the key or its verifier: it is part of the group's id, so that those that
-    /// differ are in different groups, and do not meet. Default: whoever knows the group's key may write.
+    /// Sets the write key, which restricts writes to the members that have it.
     ///
+    /// Only those members execute commands, vote, lead or create the group, and members accept the
+    /// group's history only from them. A node that has only the group key is
+    /// [read-only](Self::with_write_verifier).
+    ///
+    /// All members must set the write key or its verifier. The verifier is part of the group id, so
+    /// nodes with different verifiers are in different groups. By default, every node that has the
+    /// group key may write.
+    ///
+    /// # Examples
     /// ```no_run
-    /// # use smalti_core::{Network, groups::JoinError};
+    /// # use smalti::{Network, groups::JoinError};
     /// # async fn example(network: Network, secret: &str) -> Result<(), JoinError> {
-    /// use smalti_core::groups::{GroupKey, WriteKey};
+    /// use smalti::groups::{GroupKey, WriteKey};
     ///
     /// let (key, write_key) = (GroupKey::named("prices"), WriteKey::from_secret(secret));
-    /// // Members that may only read are told this.
+    /// // Distribute the verifier to the read-only members.
     /// let verifier = write_key.verifier();
     /// let group = network.groups().with_key(key).with_write_key(write_key).join().await?;
     /// # Ok(())
@@ -114,26 +157,45 @@ impl<M: StateMachine> GroupBuilder<M> {
         self
     }
 
-    /// Joins a group to which only those [write](Self::with_write_key) who know the key of this
-    /// verifier. Without that key this node observes: it follows all that is committed and can be
-    /// queried, and a command fails by [`ReadOnly`](super::CommandError::ReadOnly). Default:
-    /// whoever knows the group's key may write.
+    /// Sets the verifier of the group's [write key](Self::with_write_key).
+    ///
+    /// Without the write key, this node is a read-only observer. It replicates all committed
+    /// entries and serves queries, but commands fail with
+    /// [`ReadOnly`](super::CommandError::ReadOnly). By default, every node that has the group key
+    /// may write.
     pub fn with_write_verifier(mut self, verifier: WriteVerifier) -> Self {
         self.joining.write_verifier = Some(verifier);
         self
     }
 
-    /// Takes only those nodes for members that have a [ticket](crate::tickets) which `validator` takes, besides the group's key; where this is called several times, a good
-    /// ticket for each. Give this node its own ticket before it joins. Each member judges for itself and by its own clock, so **all members have to ask for the same**: a node without a
-    /// ticket is a member for those that do not ask. Keys and rules may change while the group goes on.
+    /// Requires members to present a [ticket](crate::tickets) that `validator` accepts, in addition
+    /// to the group key. By default, no ticket is required.
     ///
-    /// A member whose ticket expires is silent for the others until it has another. As long as it is one of the voters, it counts as one that is away. Default: no ticket is asked for.
+    /// If this method is called several times, a member needs a valid ticket for each validator.
+    /// Add this node's own ticket before it joins. Each member validates tickets independently,
+    /// using its own clock, so **all members must require the same tickets**. A member that
+    /// requires none admits nodes without a ticket. Validation keys and rules may change while the
+    /// group is running.
+    ///
+    /// The other members treat a member whose ticket has expired as unreachable until it presents a
+    /// new ticket. If that member is a voter, it counts as an unavailable voter.
     pub fn require_ticket(mut self, validator: impl TicketValidator) -> Self {
         self.joining.validators.push(validator);
         self
     }
 
-    /// Where the group keeps what it must not forget. Default: in memory.
+    /// Sets the storage for the group's log and snapshots. The default is [`Storage::InMemory`].
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::groups::{GroupKey, Storage};
+    ///
+    /// // The node must have a data directory.
+    /// let builder = network.groups().with_key(GroupKey::named("ledger"));
+    /// let group = builder.with_storage(Storage::Durable).join().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn with_storage(mut self, storage: Storage) -> Self {
         self.joining.storage = storage;
         self
@@ -170,17 +232,20 @@ impl<M: StateMachine> GroupBuilder<M> {
         self
     }
 
-    /// How long this node tries to have a command executed before it gives it up. After as long
-    /// again a command whose fate is still not known is reported as
-    /// [`Unknown`](super::CommandError::Unknown). Default: 30 s.
+    /// Sets how long this node retries a command before the command times out. The default is 30 s.
+    ///
+    /// If the outcome of a command is still undecided after twice the timeout, the command fails
+    /// with [`Unknown`](super::CommandError::Unknown).
     pub fn with_command_timeout(mut self, timeout: Duration) -> Self {
         self.joining.command_timeout = timeout;
         self
     }
 
-    /// Joins the group, as far as this node is concerned: it announces itself, bonds with the
-    /// others, and creates the group or becomes a member of it in the background.
-    /// [`When::online`](super::When::online) tells.
+    /// Joins the group and returns a handle, without waiting for the other members.
+    ///
+    /// In the background, the node announces itself, bonds with the other members, and either
+    /// creates the group or becomes a member. Use [`When::online`](super::When::online) to wait for
+    /// that.
     ///
     /// If this node is still leaving the group, because the last handle was dropped or
     /// [`leave`](Group::leave) was called, this method first waits for that to finish. The wait
@@ -194,6 +259,15 @@ impl<M: StateMachine> GroupBuilder<M> {
     ///
     /// # Cancel safety
     /// If the future is dropped, the node has not joined, and the call can be repeated immediately.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// let key = smalti::GroupKey::named("scheduler");
+    /// let group = network.groups().with_key(key).join().await?;
+    /// group.when().online().await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn join(mut self) -> Result<Group<M>, JoinError> {
         let variation = self.joining.groups.0.tasks.runtime().variation();
         variation.apply_to(&mut self.joining.config);

@@ -1,5 +1,5 @@
-//! The part that is compiled for each state machine: it takes commands as bytes, and gives outputs
-//! and states as bytes.
+//! The adapter that gives a state machine a byte-oriented interface. It is compiled once per state
+//! machine type.
 
 use std::any::Any;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -19,14 +19,14 @@ use super::commands::{Reader, Unread, Writer};
 use super::error::Stopped;
 use super::machine::{Snapshot, StateMachine};
 
-/// The answer to a command, encoded. Every member must come to the same.
+/// The encoded result of a command, which must be identical on every member.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Answer<T> {
-    /// It was applied.
+    /// The command was applied.
     Output(T),
-    /// Its bytes are no command: nothing was applied.
+    /// The command cannot be decoded, and was not applied.
     Undecodable,
-    /// The log does not say what it is written in: nothing was applied.
+    /// The command's schema is not in the log, so the command was not applied.
     Unknown,
 }
 
@@ -47,13 +47,13 @@ impl Digested {
     }
 }
 
-/// A state machine of any type. All of this runs code of the application's, which may panic.
+/// A type-erased state machine. The methods run application code, which may panic.
 pub(super) trait Bytewise: Any + Send {
     fn signature(&self) -> UniqueId;
     fn leadership_preference(&self) -> LeadershipPreference;
     /// See [`consensus::StateMachine::expect`](smalti_consensus::StateMachine::expect).
     fn expect(&mut self, label: u64);
-    /// Applies commands that follow each other, all of them, and gives the [`Answer`] to each.
+    /// Applies all `commands` in order, and appends one [`Answer`] per command to `answers`.
     fn apply(
         &mut self,
         context: ApplyContext,
@@ -62,33 +62,34 @@ pub(super) trait Bytewise: Any + Send {
     );
     fn snapshot(&self, chunk_len: Option<usize>) -> Box<dyn FrozenState + Send>;
     fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError>;
-    /// Puts a state in place of the present one. What the log knows of the types of commands stays.
+    /// Replaces the state with that of a backup. The command schemas of the log are retained.
     fn put_back(&mut self, state: &[Bytes]) -> Result<(), RestoreError>;
-    /// Whether that can be done.
+    /// Checks that [`put_back`](Self::put_back) would succeed.
     fn can_put_back(&self, state: &[Bytes]) -> Result<(), RestoreError>;
     fn is_canonical(&self) -> bool;
     fn needs_validation(&self) -> bool;
     fn validate(&self);
     fn publish(&self, version: Option<Version>);
-    /// Where digests of states are.
+    /// Returns the state digests that have not been collected yet.
     fn digested(&self) -> &Digested;
-    /// The digest of the encoded state, and its length in bytes.
+    /// Returns the digest of the encoded state, and its length in bytes.
     fn digest(&self) -> (Digest, usize);
-    /// Why this node cannot go on.
+    /// Returns the reason why this node must stop, if there is one.
     fn refusal(&self) -> Option<Stopped>;
 }
 
-/// The state machine of an application, and what its commands are read with.
+/// An application's state machine, with the decoder for its commands.
 pub(super) struct Typed<M> {
     pub(super) machine: M,
     commands: Reader,
-    /// How long the state was in the last snapshot that was looked at, in bytes.
+    /// The encoded size of the state in the last snapshot that was encoded, in bytes.
     state_len: Arc<AtomicUsize>,
-    /// What states came to, for the other members.
+    /// The state digests to compare with other members.
     digested: Arc<Digested>,
-    /// The entry with the last command that was applied; none where the state has come from elsewhere.
+    /// The index of the last applied command, or `None` if the state was restored since then.
     latest: Option<Index>,
-    /// The first command that others read and this node cannot. Nothing is applied from then on.
+    /// The schema difference of the first command that other members can decode but this node
+    /// cannot. No later command is applied.
     unreadable: Option<Box<Difference>>,
 }
 
@@ -118,7 +119,7 @@ impl<M: StateMachine> Bytewise for Typed<M> {
         self.commands.expect(label);
     }
 
-    /// Commands between those that are not applied are applied at once.
+    /// Applies each run of consecutive decodable commands as one batch.
     fn apply(
         &mut self,
         context: ApplyContext,
@@ -161,7 +162,7 @@ impl<M: StateMachine> Bytewise for Typed<M> {
             self.machine.apply_batch(all, context, |output| {
                 push(answers, &Answer::Output(output));
             });
-            // Commands would go without their outputs otherwise, or with those of others.
+            // Otherwise, commands would get no output or the output of another command.
             assert!(are_all_taken, "`apply_batch` must take all commands");
             assert_eq!(
                 answers.len() - before,
@@ -188,12 +189,13 @@ impl<M: StateMachine> Bytewise for Typed<M> {
     fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError> {
         let (commands, chunks) = chunks
             .split_first()
-            .ok_or_else(|| RestoreError("it is empty".to_owned()))?;
+            .ok_or_else(|| RestoreError("the snapshot is empty".to_owned()))?;
         let state = M::Snapshot::from_chunks(chunks)?;
         self.commands.restore(commands)?;
         self.machine.restore(state);
         self.latest = None;
-        // Whatever is digested of former states from now on, as of a generation that was discarded, is no longer this member's.
+        // Ignore digests that earlier snapshots compute from now on. They describe a replaced
+        // state, such as that of a discarded generation.
         self.digested = Arc::default();
         Ok(())
     }
@@ -248,19 +250,19 @@ fn push<T: Serialize>(answers: &mut OutputsBuilder, answer: &Answer<T>) {
         .expect("the output of a command must be encodable");
 }
 
-/// The state of an application's machine at one moment, with the schemas of the commands.
+/// A snapshot of an application's state machine, with the command schemas.
 struct State<S> {
     commands: Bytes,
     state: S,
     len: Arc<AtomicUsize>,
     /// See [`Variation::chunk_len`](crate::runtime::Variation::chunk_len).
     chunk_len: Option<usize>,
-    /// The entry with the last command that was applied, and where the digest of the state goes. None where other versions of the
-    /// application may have other bytes for the same state.
+    /// The index of the last applied command, and the destination of the state's digest. `None` if
+    /// other versions of the application may encode the same state differently.
     digested: Option<(Index, Arc<Digested>)>,
 }
 
-/// Members that compare their states make them into chunks of about so many bytes.
+/// The approximate chunk size, in bytes, with which members digest their states for comparison.
 const DIGESTED_LEN: usize = 64 << 10;
 
 fn digest(state: &[Bytes]) -> Digest {
@@ -268,14 +270,16 @@ fn digest(state: &[Bytes]) -> Digest {
     Digest::of("state of a group", &parts)
 }
 
-/// States of up to so many bytes are read back at each snapshot point, others once somebody asks for the snapshot.
+/// States of up to this many bytes are test-decoded at each snapshot point. Larger states are
+/// test-decoded only when the snapshot is requested.
 const READ_BACK_LEN: usize = 1 << 20;
 
 /// Larger states keep the usual chunk length, because the number of chunks is limited.
 const SHORT_CHUNKS_MAX: usize = 64;
 
 impl<S: Snapshot> FrozenState for State<S> {
-    /// Read back here: what cannot be restored must not take the place of the log.
+    /// Also decodes the chunks, because a snapshot that cannot be restored must not replace the
+    /// log.
     fn chunks(&self, len: usize) -> Option<Vec<Bytes>> {
         let mut state = self.state.chunks(len);
         let len = state.iter().map(Bytes::len).sum();

@@ -1,4 +1,4 @@
-//! Calls that wait for their outcomes.
+//! Tracks submitted commands (calls) until their outcomes are known.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -7,20 +7,19 @@ use smalti_base::time::{Duration, Instant};
 use smalti_consensus::{CallId, Outcome, Version};
 use tokio::sync::{Semaphore, oneshot};
 
-/// How the calls of one request have ended, by what the group has decided, as far as it has in
-/// time.
+/// The outcomes of the calls of one request. Calls that the group did not decide in time have none.
 #[derive(Debug, Default)]
 pub(super) struct Outcomes(Vec<Known>);
 
-/// How some of them have ended.
+/// The outcome of a run of consecutive calls.
 #[derive(Debug)]
 struct Known {
-    /// The place of the first of them.
+    /// The offset of the first call within the request.
     place: usize,
     outcome: Outcome,
 }
 
-/// How one call has ended: applied, here, with this output, or not.
+/// The result of one call: its version and output if it was applied, and otherwise its outcome.
 pub(super) type Ended<'a> = Result<(Version, &'a [u8]), Outcome>;
 
 impl Known {
@@ -30,7 +29,7 @@ impl Known {
 }
 
 impl Outcomes {
-    /// All of `count` calls have ended like this.
+    /// Returns `count` copies of `outcome`.
     pub(super) fn all(count: usize, outcome: &Outcome) -> Self {
         let known = |place| Known {
             place,
@@ -44,7 +43,7 @@ impl Outcomes {
         self.0
     }
 
-    /// Tells how each of `count` calls has ended, in their order; `None` where it has not.
+    /// Passes the result of each of `count` calls to the callback in order, or `None` if undecided.
     pub(super) fn tell(self, count: usize, mut tell: impl FnMut(Option<Ended<'_>>)) {
         let mut told = 0;
         for known in self.in_order() {
@@ -62,34 +61,34 @@ impl Outcomes {
     }
 }
 
-/// The calls of one group on one node, numbered in the order in which they came.
+/// The pending calls of one group on this node, numbered in order of arrival.
 #[derive(Debug)]
 pub(super) struct Calls {
     next: u64,
-    /// By the number of the first call. Ended requests in between keep their place until those
-    /// before have ended.
+    /// Ordered by the number of the first call. An answered request stays in the queue until all
+    /// earlier requests are answered.
     requests: VecDeque<Request>,
     timeout: Duration,
-    /// What calls take from it they give back when they are answered.
+    /// The backpressure budget. A request returns its permits when it is answered.
     budget: Arc<Semaphore>,
-    /// How many of `requests`, from the front, have been given up.
+    /// The number of requests at the front of `requests` that have timed out.
     given_up: usize,
 }
 
-/// Calls that were made together, and are answered together.
+/// Calls that were submitted together, and are answered together.
 #[derive(Debug)]
 struct Request {
     first: u64,
     outcomes: Outcomes,
-    /// What they have taken from the budget.
+    /// The number of budget permits that the request holds.
     cost: usize,
-    /// How many there are.
+    /// The number of calls.
     count: usize,
-    /// How many of them have not ended.
+    /// The number of calls without an outcome.
     open: usize,
     sent: Instant,
     deadline: Instant,
-    /// `None`: it was answered.
+    /// `None` once the request is answered.
     reply: Option<oneshot::Sender<Outcomes>>,
 }
 
@@ -97,12 +96,12 @@ impl Request {
     fn answer(&mut self, budget: &Semaphore) {
         if let Some(reply) = self.reply.take() {
             budget.add_permits(self.cost);
-            // Nobody listens where the caller has gone.
+            // The caller may have dropped its future.
             let _ = reply.send(std::mem::take(&mut self.outcomes));
         }
     }
 
-    /// The calls that have not ended.
+    /// Returns the calls without an outcome.
     fn open_calls(&self) -> Vec<CallId> {
         let mut is_open = vec![true; self.count];
         for known in &self.outcomes.0 {
@@ -116,7 +115,8 @@ impl Request {
 }
 
 impl Calls {
-    /// Calls are given up after `timeout`, and answered without an outcome after as long again.
+    /// Creates an empty queue. Calls time out after `timeout`, and are answered without an outcome
+    /// after twice that time.
     pub(super) const fn new(timeout: Duration, budget: Arc<Semaphore>) -> Self {
         Self {
             next: 0,
@@ -127,8 +127,8 @@ impl Calls {
         }
     }
 
-    /// Takes a request for `count` calls that have taken `cost` from the budget, and gives the
-    /// number of the first: the others follow it.
+    /// Adds a request of `count` calls that holds `cost` permits. Returns the id of the first call,
+    /// and the other ids are consecutive.
     pub(super) fn open(
         &mut self,
         (now, sent): (Instant, Instant),
@@ -151,8 +151,9 @@ impl Calls {
         CallId(first)
     }
 
-    /// Calls of one request have ended, from this one on. Means nothing where they were answered
-    /// without an outcome before. Gives when they were sent, and how many there are, where they were applied.
+    /// Records the outcome of one or more calls of a request, starting at `call`. Has no effect if
+    /// the request is already answered. If the calls were applied, returns their send time and
+    /// count.
     pub(super) fn ended(&mut self, call: CallId, outcome: Outcome) -> Option<(Instant, u64)> {
         let after = self
             .requests
@@ -166,7 +167,7 @@ impl Calls {
         let place = (call.0 - request.first) as usize;
         let known = Known { place, outcome };
         let ended = known.end() - place;
-        debug_assert!(ended <= request.open, "a call ends once");
+        debug_assert!(ended <= request.open, "a call has only one outcome");
         request.open = request.open.saturating_sub(ended);
         request.outcomes.0.push(known);
         if request.open == 0 {
@@ -176,10 +177,10 @@ impl Calls {
         is_applied.then_some((sent, ended as u64))
     }
 
-    /// When [`due`](Self::due) has something to do.
+    /// Returns the next instant at which [`due`](Self::due) must be called.
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        // All wait equally long, so the oldest is due first; the second wait begins where the first
-        // has ended.
+        // All requests have the same timeout, so the oldest is due first. The second timeout starts
+        // when the first one expires.
         let overdue = self.requests.front().filter(|_| self.given_up > 0);
         let overdue = overdue.map(|request| request.deadline + self.timeout);
         let waiting = self.requests.get(self.given_up);
@@ -187,7 +188,8 @@ impl Calls {
         [overdue, waiting].into_iter().flatten().min()
     }
 
-    /// Ends what has waited for too long. Gives the calls that are to be given up now.
+    /// Answers the requests whose second timeout has expired, and returns the calls that time out
+    /// now.
     pub(super) fn due(&mut self, now: Instant) -> Vec<CallId> {
         while self.given_up > 0
             && let Some(request) = self.requests.front_mut()
@@ -208,7 +210,7 @@ impl Calls {
         calls
     }
 
-    /// Answers all: nothing more will be decided.
+    /// Answers all requests, because no more outcomes will arrive.
     pub(super) fn end_all(&mut self) {
         for mut request in std::mem::take(&mut self.requests) {
             request.answer(&self.budget);
@@ -249,7 +251,7 @@ mod tests {
         ((first..first + count as u64).map(CallId).collect(), answer)
     }
 
-    /// What is answered, for each call; nothing where there is no answer yet.
+    /// Returns the result of each call, or an empty vector if the request is not answered yet.
     fn told(answer: &mut oneshot::Receiver<Outcomes>, count: usize) -> Vec<Option<Ended<'static>>> {
         let mut told = Vec::new();
         if let Ok(outcomes) = answer.try_recv() {

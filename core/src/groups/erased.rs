@@ -1,5 +1,5 @@
-//! The state machine that consensus runs, whatever the application's is: consensus is compiled for
-//! this one alone.
+//! The type-erased wrapper of an application's state machine. Consensus is compiled only for this
+//! type.
 
 use std::any::Any;
 use std::cell::Cell;
@@ -22,20 +22,20 @@ use super::error::Stopped;
 use super::machine::StateMachine;
 use crate::observer::{self, Event};
 
-/// Why a machine cannot go on.
+/// The reason why a state machine has stopped, which is set at most once.
 type Failed = Arc<OnceLock<Stopped>>;
 
-/// An application's machine, whose panics stop it and nothing else.
+/// A type-erased state machine that catches the application's panics and stops only itself.
 pub(super) struct Erased {
     machine: Box<dyn Bytewise>,
     writer: Arc<Writer>,
-    /// The entries that operators have every member pass over.
+    /// The log entries that an operator has told the members to skip.
     skipped: BTreeSet<Position>,
     chunk_len: Option<usize>,
     failed: Failed,
-    /// The state is another one than was published.
+    /// Whether the state has changed since it was last published.
     changed: Cell<bool>,
-    /// The version that was published.
+    /// The last published version.
     published: Cell<Option<Version>>,
 }
 
@@ -56,12 +56,12 @@ impl Erased {
         }
     }
 
-    /// Where commands for this machine are written.
+    /// Returns the encoder for this state machine's commands.
     pub(super) const fn writer(&self) -> &Arc<Writer> {
         &self.writer
     }
 
-    /// Leaves out what these entries hold.
+    /// Adds log entries whose commands are skipped.
     pub(super) fn skipping(mut self, entries: BTreeSet<Position>) -> Self {
         self.skipped.extend(entries);
         self
@@ -73,16 +73,16 @@ impl Erased {
         self
     }
 
-    /// Whether the state of a backup can be [put back](consensus::StateMachine::put_back) here.
+    /// Checks that the state of a backup can be [restored](consensus::StateMachine::put_back) here.
     ///
     /// # Errors
-    /// Why not.
+    /// Fails if the state cannot be decoded or is rejected, or if the state machine has failed.
     pub(super) fn can_put_back(&self, chunks: &[Bytes]) -> Result<(), RestoreError> {
         let judged = guard(&self.failed, || self.machine.can_put_back(chunks));
         judged.unwrap_or_else(|| Err(RestoreError("the state machine has failed".to_owned())))
     }
 
-    /// The digest of the encoded state, and its length in bytes, unless the machine has failed.
+    /// Returns the digest and the length in bytes of the encoded state, or `None` after a failure.
     pub(super) fn digest(&self) -> Option<(Digest, usize)> {
         guard(&self.failed, || self.machine.digest())
     }
@@ -92,12 +92,13 @@ impl Erased {
         self.machine.leadership_preference()
     }
 
-    /// Why the machine cannot go on. Nothing that came of it since is to be believed.
+    /// Returns the reason why the state machine has failed. Its results since then must not be
+    /// trusted.
     pub(super) fn failed(&self) -> Option<&Stopped> {
         self.failed.get()
     }
 
-    /// Shows the state, where it or its version has changed.
+    /// Publishes the state if the state or its version has changed.
     pub(super) fn publish(&self, version: Option<Version>) {
         let (changed, before) = (self.changed.replace(false), self.published.replace(version));
         if changed || before != version {
@@ -118,19 +119,19 @@ impl Erased {
         }
     }
 
-    /// Looks whether this node can have the state that it has now.
+    /// Marks the state as changed, and records a failure if the state machine refuses the state.
     fn look(&self) {
         self.changed.set(true);
         if let Some(Some(why)) = guard(&self.failed, || self.machine.refusal()) {
-            // Nothing was set before: the guard would not have run.
+            // This cannot fail, because the guard does not run after an earlier failure.
             let _ = self.failed.set(why);
         }
     }
 
-    /// Answers a query of `M`, the machine that this was made of.
+    /// Runs a query. `M` must be the type of the wrapped state machine.
     ///
     /// # Errors
-    /// Where the machine panics, or has failed before.
+    /// Fails if the state machine panics or has already failed.
     pub(super) fn query<M: StateMachine>(
         &self,
         query: M::Query,
@@ -138,20 +139,20 @@ impl Erased {
         let machine: &dyn Any = &*self.machine;
         let answer = guard(&self.failed, || {
             let machine = machine.downcast_ref::<Typed<M>>();
-            let machine = machine.expect("a group is asked what its own machine answers");
+            let machine = machine.expect("the query type matches the group's state machine");
             machine.machine.query(query)
         });
         answer.ok_or_else(|| self.failed().cloned().unwrap_or(Stopped::ShutDown))
     }
 }
 
-/// Runs code of the application's; `None` where it panics, or has failed before: its state may be
-/// torn then.
+/// Runs application code. Returns `None` if the code panics or the state machine has already
+/// failed, in which case the state may be inconsistent.
 fn guard<R>(failed: &Failed, run: impl FnOnce() -> R) -> Option<R> {
     guard_with(failed, Stopped::Panicked, run)
 }
 
-/// The same, which makes the error of the words of a panic.
+/// Like [`guard`], but converts the panic message with `error`.
 fn guard_with<R>(
     failed: &Failed,
     error: impl FnOnce(String) -> Stopped,
@@ -163,18 +164,18 @@ fn guard_with<R>(
     match catch_unwind(AssertUnwindSafe(run)) {
         Ok(result) => Some(result),
         Err(payload) => {
-            // Set once: another panic cannot come after it.
+            // This cannot fail, because no application code runs after the first panic.
             let _ = failed.set(error(words(&*payload)));
             None
         }
     }
 }
 
-/// The words of a panic.
+/// Returns the message of a panic.
 fn words(payload: &(dyn Any + Send)) -> String {
     let words = payload.downcast_ref::<&str>().copied();
     let words = words.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
-    words.unwrap_or("a panic without words").to_owned()
+    words.unwrap_or("panic without a message").to_owned()
 }
 
 const fn entry_of(context: ApplyContext) -> Position {
@@ -199,7 +200,7 @@ impl consensus::StateMachine for Erased {
         let mut outputs = OutputsBuilder::default();
         self.apply_batch(context, &mut std::iter::once(command), &mut outputs);
         let output = outputs.finish(context.index).get(0);
-        // The worker that drives the machine looks for a failure before anything is done with this.
+        // The worker checks for a failure before it uses this output.
         output.unwrap_or_default()
     }
 
@@ -212,13 +213,13 @@ impl consensus::StateMachine for Erased {
         let entry = entry_of(context);
         if self.skipped.contains(&entry) {
             let refused = wire::encode(&Answer::<()>::Undecodable);
-            let refused = refused.expect("the number of a variant can be encoded");
+            let refused = refused.expect("a unit variant can be encoded");
             commands.for_each(|_| outputs.push(&refused));
             return;
         }
         let machine = &mut self.machine;
         let poisoned = |why| Stopped::Poisoned { entry, why };
-        // What is there after a panic nobody looks at.
+        // The outputs are ignored after a panic.
         guard_with(&self.failed, poisoned, || {
             machine.apply(context, commands, outputs);
         });
@@ -246,12 +247,12 @@ impl consensus::StateMachine for Erased {
     fn put_back(&mut self, context: ApplyContext, chunks: &[Bytes]) -> Result<(), RestoreError> {
         let entry = entry_of(context);
         if self.skipped.contains(&entry) {
-            return Err(RestoreError("operators have it passed over".to_owned()));
+            return Err(RestoreError("the entry was skipped by an operator".to_owned()));
         }
         let machine = &mut self.machine;
         let poisoned = |why| Stopped::Poisoned { entry, why };
         if let Some(Err(error)) = guard_with(&self.failed, poisoned, || machine.put_back(chunks)) {
-            // Another build may be able to read it: from here on its members have another state than this one.
+            // Another build may be able to decode the backup, so this member could diverge.
             let _ = self.failed.set(poisoned(error.0));
         }
         self.look();
@@ -267,9 +268,9 @@ impl consensus::StateMachine for Erased {
     }
 }
 
-/// The state of a machine at one moment.
+/// A snapshot of the state machine.
 pub(super) struct Frozen {
-    /// `None`: the machine has failed.
+    /// `None` if the state machine has failed.
     snapshot: Option<Box<dyn FrozenState + Send>>,
     failed: Failed,
 }
@@ -300,7 +301,7 @@ mod tests {
     use crate::groups::commands::introduced;
     use crate::groups::{Serialized, Snapshot};
 
-    /// Panics where it is told to, and refuses to have come to 100.
+    /// A sum that panics on the command 13, and refuses the state 100.
     #[derive(Default)]
     struct Fragile(u32);
 
@@ -333,13 +334,13 @@ mod tests {
         }
     }
 
-    /// Where commands are applied in these tests.
+    /// The position at which these tests apply commands.
     const ENTRY: Position = Position {
         term: Term(1),
         index: Index(1),
     };
 
-    /// Applies the command that has this encoding.
+    /// Applies an encoded command.
     fn apply(machine: &mut Erased, command: &[u8]) -> Bytes {
         let context = ApplyContext::new(Index(1), Term(1));
         let command = introduced(machine.writer(), command);
@@ -357,7 +358,7 @@ mod tests {
         assert_eq!(other.query::<Fragile>(1), Ok(8));
     }
 
-    /// A count whose states are compared among members.
+    /// A counter whose state is compared between members.
     #[derive(Default)]
     struct Compared(u8);
 
@@ -409,13 +410,12 @@ mod tests {
         assert!(former.chunks(1).is_some());
         assert_eq!(machine.take_digests().len(), 1);
         machine.restore(&initial).unwrap();
-        // As where somebody asks what a generation held that was discarded for another.
+        // This happens if the application reads the state of a discarded generation.
         assert!(former.chunks(1).is_some());
         assert_eq!(machine.take_digests(), []);
     }
 
-    /// Adds up what it is given at once, and gives each the sum; where that is 13, it gives
-    /// nothing.
+    /// Returns the sum of a batch as the output of each command, or no outputs if the sum is 13.
     #[derive(Default)]
     struct Together(Vec<u32>);
 
@@ -430,7 +430,7 @@ mod tests {
             unique_id!("together")
         }
         fn apply(&mut self, _: u32, _context: ApplyContext) -> u32 {
-            unreachable!("it takes several at once")
+            unreachable!("commands are applied in batches")
         }
         fn apply_batch(
             &mut self,
@@ -455,7 +455,7 @@ mod tests {
         }
     }
 
-    /// What a machine answers to commands that are applied at once.
+    /// Applies encoded commands as one batch, and returns their results.
     fn apply_batch<T: DeserializeOwned>(
         machine: &mut Erased,
         commands: &[&[u8]],
@@ -521,7 +521,7 @@ mod tests {
         #[derive(Serialize, Deserialize)]
         struct Chain(Option<Box<Chain>>);
 
-        /// Does nothing.
+        /// A state machine that ignores its commands.
         struct Idle;
 
         impl StateMachine for Idle {
@@ -554,7 +554,7 @@ mod tests {
 
     #[test]
     fn a_version_that_goes_on_is_published_and_nothing_is_twice() {
-        /// Notes what is published.
+        /// Records the published versions.
         #[derive(Default)]
         struct Publishing(RefCell<Vec<Option<Version>>>);
         impl StateMachine for Publishing {

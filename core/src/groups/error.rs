@@ -1,4 +1,4 @@
-//! What can go wrong with a group.
+//! The error types of groups.
 
 use std::fmt;
 
@@ -11,14 +11,14 @@ use smalti_consensus::{
 
 pub use crate::task::stopped::Stopped;
 
-/// A group cannot be joined.
+/// The error returned by [`GroupBuilder::join`](super::GroupBuilder::join).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinError {
-    /// The configuration makes no sense.
-    #[error("the configuration of consensus: {0}")]
+    /// The consensus configuration is invalid.
+    #[error("invalid consensus configuration: {0}")]
     Config(#[from] ConfigError),
-    /// The write key and the write verifier do not belong together.
+    /// The write key does not match the write verifier.
     #[error(transparent)]
     WriteKey(#[from] WriteKeyMismatch),
     /// The group key or the write key was created from an empty string, or is all zeros.
@@ -34,34 +34,37 @@ pub enum JoinError {
         .0.short()
     )]
     AlreadyJoined(GroupId),
-    /// Durable storage was asked for, and the node has no data directory.
+    /// Durable storage was requested, but the node has no data directory.
     #[error(
-        "durable storage needs a data directory: give one by NetworkBuilder::with_data_dir, or use Storage::InMemory"
+        "durable storage requires a data directory; set one with NetworkBuilder::with_data_dir, \
+         or use Storage::InMemory"
     )]
     NoDataDir,
-    /// The group was kept on disk here before, and is to be kept in memory now. Nothing was changed.
+    /// In-memory storage was requested for a group that is stored in the data directory. Nothing
+    /// was changed.
     #[error(
-        "the data directory has group {}, and the node is to keep it in memory now: join it with Storage::Durable as before", .0.short()
+        "group {} is stored in the data directory, but in-memory storage was requested; join it \
+         with Storage::Durable", .0.short()
     )]
     StorageMismatch(GroupId),
-    /// The store gave back something that cannot be used, or nothing.
-    #[error("the store of group {}: {error}", .group.short())]
+    /// The stored data of the group cannot be read, or is invalid.
+    #[error("failed to open the store of group {}: {error}", .group.short())]
     Storage {
-        /// The group.
+        /// The id of the group.
         group: GroupId,
-        /// Why.
+        /// The cause.
         error: StorageError,
     },
-    /// What the store holds is no state of this machine.
-    #[error("the store of group {} cannot be restored: {why}", .group.short())]
+    /// The stored state cannot be restored into this state machine.
+    #[error("failed to restore the stored state of group {}: {why}", .group.short())]
     Restore {
-        /// The group.
+        /// The id of the group.
         group: GroupId,
-        /// Why.
+        /// The cause.
         why: String,
     },
-    /// The node's entry in the catalog has no room for another group.
-    #[error("the group cannot be announced: {0}")]
+    /// The node's catalog entry has no room for another group.
+    #[error("failed to announce the group: {0}")]
     Announce(#[from] crate::discovery::Error),
     /// The node is shutting down.
     #[error("the node is shutting down")]
@@ -125,20 +128,34 @@ impl From<StopReason> for Stopped {
     }
 }
 
-/// What became of a command that gave no output. Where it is certain that the command was not and
-/// never will be applied, it is given back.
+/// The error returned if a command produces no output.
+///
+/// If the command is certainly not part of the group's history and never will be, the error
+/// contains the command, so that it can be retried.
+///
+/// # Examples
+/// ```no_run
+/// # use smalti::groups::StateMachine;
+/// # async fn example<M: StateMachine>(group: smalti::Group<M>, command: M::Command) {
+/// match group.execute(command).await {
+///     Ok(executed) => println!("applied at index {}", executed.version.index),
+///     Err(error) if error.is_rejected() => println!("not applied: {error}"),
+///     Err(error) => println!("may have been applied: {error}"),
+/// }
+/// # }
+/// ```
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CommandError<C> {
-    /// It has no encoding. Not applied.
+    /// The command cannot be encoded. It was not applied.
     Unencodable {
         /// The command.
         command: C,
-        /// Why.
+        /// The cause.
         error: smalti_base::wire::EncodeError,
     },
-    /// A voter has another version of the application, to which the command would mean less or nothing. Not applied. It can be
-    /// executed once that node is upgraded.
+    /// A voter runs another version of the application, which cannot decode the command without
+    /// losing data. The command was not applied, and can be executed once that voter is upgraded.
     IncompatibleSchema {
         /// The command.
         command: C,
@@ -147,16 +164,18 @@ pub enum CommandError<C> {
         /// The schema difference. `remote` describes the voter's type.
         difference: Box<schema::Difference>,
     },
-    /// It is longer than 8 MiB when encoded. Not applied.
+    /// The encoded command exceeds the maximum of 8 MiB. It was not applied.
     TooLong {
         /// The command.
         command: C,
-        /// Its length in bytes, with what says of which type it is: eight bytes, and the schema with the first commands.
+        /// The encoded length in bytes. This includes an 8-byte type label and, for the first
+        /// commands of a type, the schema.
         len: usize,
     },
-    /// Commands that nobody has decided on fill the queue of this node. Not applied.
+    /// This node's queue of undecided commands is full. The command was not applied.
     Busy(C),
-    /// This node may only read: it knows the group's write verifier, and not the key. Not sent.
+    /// This node is read-only, because it has the write verifier but not the write key. The command
+    /// was not sent.
     ReadOnly(C),
     /// The command was [bound to a term](super::Group::execute_in_term) that this node does not
     /// lead, or that ended before the command was replicated. Never applied.
@@ -169,39 +188,40 @@ pub enum CommandError<C> {
         /// The two generations.
         conflict: Conflict,
     },
-    /// It was given up after the group's command timeout, before it was applied. Never applied.
+    /// The command timeout expired before the command was applied. It will never be applied.
     TimedOut(C),
-    /// The group has stopped on this node before the command was sent. Never applied.
+    /// The group stopped on this node before the command was sent. It will never be applied.
     Stopped {
         /// The command.
         command: C,
-        /// Why.
+        /// The reason why the group stopped.
         why: Stopped,
     },
-    /// The members of the group do not understand the command. Not applied.
+    /// The members cannot decode the command, or its log entry was skipped. It was not applied.
     Refused(C),
-    /// It may have been applied or not, once at most: nobody could be asked in time, its session
-    /// had ended, or the group stopped on this node first.
+    /// The outcome is unknown. The command may have been applied, at most once.
+    ///
+    /// This error occurs if no leader was reachable in time, if the command's session has ended, or
+    /// if the group stopped on this node before the outcome was known.
     Unknown,
-    /// The generation of the group that it was sent to was discarded for another one. Whatever became of
-    /// it there is no part of what goes on, in which it can be executed anew.
+    /// The command was sent to a generation that was discarded in favor of another one. The command
+    /// has no effect in the surviving generation, and can be executed again there.
     Discarded {
         /// The command.
         command: C,
-        /// The generation that has ended.
+        /// The discarded generation.
         generation: Generation,
-        /// The one that goes on.
+        /// The surviving generation.
         into: Generation,
     },
-    /// It was applied, once; what it gave is no longer kept.
+    /// The command was applied exactly once, but its output is no longer retained.
     OutputLost,
-    /// It was applied, once; its output is not what this node's machine gives.
+    /// The command was applied exactly once, but this node cannot decode its output.
     Undecodable(smalti_base::wire::DecodeError),
 }
 
 impl<C> CommandError<C> {
-    /// The command, where it is certain that it is not part of the group's history and never will
-    /// be.
+    /// Returns the command if it is certainly not part of the group's history and never will be.
     #[must_use]
     pub fn into_command(self) -> Option<C> {
         match self {
@@ -220,12 +240,12 @@ impl<C> CommandError<C> {
         }
     }
 
-    /// Whether it is certain that the command was not applied and never will be, not even in a
-    /// generation of the group that was [discarded](Self::Discarded).
+    /// Returns whether the command was certainly not applied and never will be, not even in a
+    /// [discarded](Self::Discarded) generation.
     ///
-    /// But for one that forked: where an operator, or patience, has a part of the group [go on
-    /// without proof](super::GroupEvent::Recovered) although the others live, that part has the
-    /// commands that were open in its log then, whatever the others decide on them.
+    /// The exception is a forced [recovery](super::GroupEvent::Recovered), by an operator or after
+    /// a timeout, while the other voters are still alive. The recovered generation retains the
+    /// undecided commands in its log, regardless of the outcome that the other voters decide.
     #[must_use]
     pub const fn is_rejected(&self) -> bool {
         !matches!(
@@ -234,7 +254,7 @@ impl<C> CommandError<C> {
         )
     }
 
-    /// The same error of another form of the command.
+    /// Converts the command in the error with `change`.
     pub(crate) fn map<D>(self, change: impl FnOnce(C) -> D) -> CommandError<D> {
         match self {
             Self::Unencodable { command, error } => CommandError::Unencodable {
@@ -296,45 +316,48 @@ impl<C> fmt::Display for CommandError<C> {
             ),
             Self::TooLong { len, .. } => write!(
                 f,
-                "the command has {len} bytes when encoded; the limit is {COMMAND_LEN_MAX}: split it"
+                "the encoded command ({len} bytes) exceeds the maximum of {COMMAND_LEN_MAX} \
+                 bytes; split it"
             ),
             Self::Busy(_) => f.write_str(
-                "too many commands wait for the group already; wait for some of them to end",
+                "too many commands are pending; wait for some of them to complete",
             ),
             Self::NotLeader(_) => {
                 f.write_str("the command was not applied: this node is not the leader of its term")
             }
             Self::ReadOnly(_) => f.write_str(
-                "this node may only read: join the group with its write key to execute commands",
+                "this node is read-only; join the group with its write key to execute commands",
             ),
             Self::Discarded {
                 generation, into, ..
             } => write!(
                 f,
-                "the group existed twice, and generation {generation}, to which the command was sent, was discarded for {into}; execute it again"
+                "the command was sent to generation {generation}, which was discarded in favor \
+                 of {into} after a split brain; execute it again"
             ),
             Self::Conflict { conflict, .. } => write!(f, "the command was rejected: {conflict}"),
             Self::TimedOut(_) => f.write_str(
-                "the group did not take the command in time, and never will: is a majority of its voters up?",
+                "the command timed out and was not applied; check that a majority of the voters \
+                 is reachable",
             ),
             Self::Stopped { why, .. } => write!(f, "the command was not sent: {why}"),
             Self::Refused(_) => {
-                f.write_str("the members of the group do not understand the command")
+                f.write_str("the members of the group cannot decode the command")
             }
             Self::Unknown => {
-                f.write_str("the command may have been applied or not: nobody could be asked in time")
+                f.write_str("the outcome of the command is unknown; it may have been applied")
             }
             Self::OutputLost => {
-                f.write_str("the command was applied, and what it gave is no longer kept")
+                f.write_str("the command was applied, but its output is no longer retained")
             }
             Self::Undecodable(error) => {
-                write!(f, "the command was applied, and its output cannot be read: {error}")
+                write!(f, "the command was applied, but its output cannot be decoded: {error}")
             }
         }
     }
 }
 
-// Commands need not be printable for their errors to be.
+// Implemented manually, so that commands need not implement `Debug`.
 impl<C> fmt::Debug for CommandError<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = match self {
@@ -359,22 +382,22 @@ impl<C> fmt::Debug for CommandError<C> {
 
 impl<C> std::error::Error for CommandError<C> {}
 
-/// A query was not answered.
+/// The error returned by [`Group::query`](super::Group::query).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum QueryError {
-    /// Too many wait already.
-    #[error("too many queries wait for the group already; wait for some of them to end")]
+    /// Too many queries are pending.
+    #[error("too many queries are pending; wait for some of them to complete")]
     Busy,
-    /// The generation of the group that was asked was discarded for another one.
-    #[error("the group existed twice, and the side that was asked was discarded; ask again")]
+    /// The queried generation was discarded in favor of another one.
+    #[error("the queried generation was discarded after a split brain; try again")]
     Discarded,
     /// This node's generation is sealed until an operator [resolves](super::Group::resolve) a
     /// conflict. Weak queries still read its state.
     #[error("the query was rejected: {0}")]
     Conflict(Conflict),
-    /// No majority confirmed in time that the leader still leads.
-    #[error("no majority of the group's voters answered in time; try again")]
+    /// A quorum did not confirm the leader's leadership within the query timeout.
+    #[error("the query timed out waiting for a quorum; try again")]
     TimedOut,
     /// The group has stopped on this node.
     #[error("the query was not answered: {0}")]

@@ -11,61 +11,67 @@ use smalti_consensus::{Difference, Generation, Index, Position, RestoreError, Ve
 use super::error::Stopped;
 use super::machine::Snapshot;
 
-/// What happens to a group on this node.
+/// An event of a group on this node, received from [`Group::events`](super::Group::events).
 ///
-/// Where the group is durable, what says that the node belongs to another generation of the group
-/// comes when that is on disk: a crash does not take it back. The [status](super::Group::status) is
-/// a little ahead then.
+/// In a durable group, an event that reports a generation change is delivered only once the change
+/// is on disk, so a crash cannot undo it. The [status](super::Group::status) may show the change
+/// slightly earlier.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum GroupEvent {
-    /// A member has proved the group's key.
+    /// A bond with a member was established, after the member proved that it has the group key.
     Bonded(PeerId),
-    /// There is no bond with it any more.
+    /// The bond with a member has ended.
     Unbonded(PeerId),
-    /// A peer that names the group in the catalog is not bonded.
+    /// A bond with a peer that lists the group in its catalog entry was refused.
     Refused(PeerId, BondRefusal),
-    /// The node belongs to this generation of the group now.
+    /// The node has joined this generation of the group.
     Joined(Generation),
     /// The node has left a generation that was deleted while the node was down, or that has lost
     /// its quorum before the node received any entry.
     LeftGeneration(Generation),
-    /// It follows this leader now, which may be itself; `None` while it knows of none.
+    /// The leader has changed, possibly to this node. `None` means that the node knows no leader.
     Leader(Option<PeerId>),
-    /// It is one of the voters now, or no longer.
+    /// The node has become a voter (`true`), or is no longer a voter (`false`).
     Voting(bool),
-    /// A snapshot has moved the state to here, without applying what lies between.
+    /// The node has installed a snapshot at this index, without applying the entries before it.
     Restored(Index),
-    /// A split brain has ended: the group existed twice, the two sides have met, and the one that the node belonged to was discarded. The
-    /// node belongs to the other one now. Its state has begun anew; calls that were open have failed. Also kept for [`Group::take_generation_changes`](super::Group::take_generation_changes).
+    /// A split brain has ended, and this node's generation was discarded in favor of the other one.
     ///
-    /// On a node that [may only read](super::GroupBuilder::with_write_verifier) it comes as well
-    /// where no leader was heard for long, and all members that may write belong to the other
-    /// generation.
+    /// The node now belongs to the surviving generation. Its state was reset, and its pending
+    /// commands have failed. The change is also available from
+    /// [`Group::take_generation_changes`](super::Group::take_generation_changes).
+    ///
+    /// A [read-only](super::GroupBuilder::with_write_verifier) node also reports this event if it
+    /// has had no leader for a long time and all writers belong to the other generation.
     Discarded(Arc<Discarded>),
-    /// The group has lost its quorum: so many voters are silent that nobody can be elected, and it is not
-    /// proved that they are gone for good. It goes on when they come back, or when an operator
-    /// calls [`Group::recover`](super::Group::recover).
+    /// The group has lost its quorum.
+    ///
+    /// Too many voters are unreachable to elect a leader, and there is no proof that they have
+    /// failed permanently. The group resumes when they return, or when an operator calls
+    /// [`Group::recover`](super::Group::recover).
     QuorumLost {
         /// The generation of the group that the node belongs to.
         generation: Generation,
-        /// The peers that are waited for. Empty where nobody that is left has a log to know that
-        /// by.
+        /// The unreachable peers. Empty if no remaining member has a log that lists the voters.
         missing: Vec<PeerId>,
     },
-    /// Too many voters were gone for good. The group goes on in another generation, from what was
-    /// left of the one before: what was acknowledged there may be lost. Calls that had been sent
-    /// fail as [`Unknown`](super::CommandError::Unknown). Also kept for
-    /// [`Group::take_generation_changes`](super::Group::take_generation_changes).
+    /// The group has recovered in a new generation, after too many voters failed permanently.
+    ///
+    /// The new generation starts from the surviving state, so acknowledged writes may be lost.
+    /// Commands in flight fail with [`Unknown`](super::CommandError::Unknown). The change is also
+    /// available from [`Group::take_generation_changes`](super::Group::take_generation_changes).
     Recovered(Arc<Recovery>),
     /// A peer that knows the group's key has an incompatible option, so the two nodes ignore each
     /// other in this group.
     Incompatible(PeerId, Difference),
-    /// A member holds something else than this node does, though both have applied the same entries up to this one. No majority of
-    /// voters is known to hold what one of them does: then that one would stop. Look for what differs between the two: memory, disk,
-    /// version.
+    /// A member's state differs from this node's, although both have applied the same entries up to
+    /// this index.
+    ///
+    /// Neither state is known to match a majority of the voters. Otherwise, the node with the other
+    /// state would stop. Check the memory, the disks and the application versions of the two nodes.
     Diverged(PeerId, Index),
-    /// The group does nothing any more on this node.
+    /// The group has stopped on this node.
     Stopped(Stopped),
 }
 
@@ -97,29 +103,30 @@ impl GroupEvent {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Discarded {
-    /// The generation that has ended, and how far this node had applied its log.
+    /// The discarded generation, and the last index that this node had applied in it.
     pub version: Version,
-    /// The one that goes on.
+    /// The surviving generation.
     pub into: Generation,
-    /// Commands that the [state](Self::state) holds.
+    /// The number of commands that the [state](Self::state) includes.
     pub commands: u64,
-    /// Commands that were applied in that generation in all: more than the state holds where this
-    /// node was told of the end before it had applied everything.
+    /// The total number of commands that the discarded generation applied. This exceeds `commands`
+    /// if this node had not caught up when the generation was discarded.
     pub total_commands: u64,
     chunks: Vec<Bytes>,
 }
 
 impl Discarded {
-    /// The state that was discarded.
+    /// Decodes the discarded state.
     ///
     /// # Errors
-    /// Where `S` is not the [snapshot](super::StateMachine::Snapshot) of the group's state machine.
+    /// Fails if `S` is not the [snapshot type](super::StateMachine::Snapshot) of the group's state
+    /// machine.
     pub fn state<S: Snapshot>(&self) -> Result<S, RestoreError> {
         S::from_chunks(state_of(&self.chunks))
     }
 }
 
-/// The chunks without the first, which tells of commands.
+/// Returns the chunks without the first one, which holds the command schemas.
 fn state_of(chunks: &[Bytes]) -> &[Bytes] {
     chunks.get(1..).unwrap_or_default()
 }
@@ -136,29 +143,30 @@ impl From<consensus::Discarded> for Discarded {
     }
 }
 
-/// How a group has gone on after too many of its voters were gone for good.
+/// The details of a recovery after too many voters failed permanently.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Recovery {
-    /// The generation that could not go on, and how far this node had applied its log.
+    /// The failed generation, and the last index that this node had applied in it.
     pub parent: Version,
-    /// The one that goes on.
+    /// The new generation.
     pub generation: Generation,
-    /// Where the log ended that it goes on from. What lay above, or in its place elsewhere, is
-    /// lost.
+    /// The end of the log from which the new generation starts. Later entries, and conflicting
+    /// entries on other nodes, are lost.
     pub at: Position,
-    /// It was proved that the one before could not go on; else an operator has said so, or
-    /// [`recover_after`](consensus::Config::recover_after) has passed.
+    /// Whether the previous generation provably could not continue. If `false`, an operator forced
+    /// the recovery or [`recover_after`](consensus::Config::recover_after) expired.
     pub is_proved: bool,
     chunks: Option<Vec<Bytes>>,
 }
 
 impl Recovery {
-    /// The state that this node had before; `None` where all that it knew to be committed is part
-    /// of what goes on.
+    /// Decodes this node's state from before the recovery. Returns `None` if the new generation
+    /// includes all entries that this node knew to be committed.
     ///
     /// # Errors
-    /// Where `S` is not the [snapshot](super::StateMachine::Snapshot) of the group's state machine.
+    /// Fails if `S` is not the [snapshot type](super::StateMachine::Snapshot) of the group's state
+    /// machine.
     pub fn state<S: Snapshot>(&self) -> Result<Option<S>, RestoreError> {
         let chunks = self.chunks.as_deref();
         chunks.map(|it| S::from_chunks(state_of(it))).transpose()

@@ -1,4 +1,4 @@
-//! How a node has come from one generation of a group to another.
+//! The history of a node's generation changes in a group.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -7,37 +7,37 @@ use smalti_base::sync::IgnorePoison;
 
 use super::event::{Discarded, Recovery};
 
-/// Changes that are kept until the application takes them.
+/// The maximum number of changes that are retained until the application takes them.
 const KEPT_MAX: usize = 4;
 
-/// How a node has come from one generation of a group to another.
+/// A switch of this node from one generation of a group to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum GenerationChange {
-    /// A split brain has ended: the group existed twice, and the side that the node belonged to was discarded.
+    /// A split brain has ended, and this node's generation was discarded.
     Discarded(Arc<Discarded>),
-    /// The group goes on in another generation from what was left of the one before.
+    /// The group has recovered in a new generation, from the surviving state of the previous one.
     Recovered(Arc<Recovery>),
 }
 
-/// Changes that the application has not taken yet, and those after them.
+/// A bounded queue of the changes that the application has not taken yet.
 #[derive(Debug, Default)]
 pub(super) struct GenerationChanges(Mutex<Kept>);
 
 #[derive(Debug, Default)]
 struct Kept {
-    /// With their numbers.
+    /// The changes with their sequence numbers.
     kept: VecDeque<(u64, GenerationChange)>,
     latest: u64,
 }
 
 impl GenerationChanges {
-    /// Keeps a change, and gives its number.
+    /// Adds a change, and returns its sequence number.
     pub(super) fn add(&self, change: GenerationChange) -> u64 {
         let mut inner = self.lock();
         inner.latest += 1;
         let number = inner.latest;
-        // The oldest goes when there are too many: its number tells that it is missing.
+        // Evict the oldest change if the queue is full. The sequence numbers reveal the gap.
         if inner.kept.len() == KEPT_MAX {
             inner.kept.pop_front();
         }

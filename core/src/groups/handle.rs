@@ -27,17 +27,26 @@ use crate::observer::{Activity, Outcome, Span};
 use crate::task::events::Events;
 use crate::task::watched::Watched;
 
-/// A group on this node: sends commands, asks queries, and says where the group stands.
+/// A handle of a Raft group, which executes commands, runs queries and reports the group's status.
 ///
-/// A clone is the same membership. When the last clone is dropped the node leaves the group if it
-/// keeps nothing on disk, and otherwise goes away as for a restart. [`leave`](Self::leave) leaves
-/// permanently. In each case, the group can be [joined](super::GroupBuilder::join) again
-/// immediately. A [`Pending`] result counts as a handle.
+/// Clones share one membership. When the last clone is dropped, the node leaves an in-memory group.
+/// In a durable group, it stops as it would for a restart, and remains a member.
+/// [`leave`](Self::leave) leaves permanently. In each case, the group can be
+/// [joined](super::GroupBuilder::join) again immediately. A [`Pending`] result counts as a handle.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// let key = smalti::GroupKey::named("scheduler");
+/// let group = network.groups().with_key(key).join().await?;
+/// group.when().is_leader().await?;
+/// println!("leading in term {}", group.status().term);
+/// # Ok(()) }
+/// ```
 #[doc(alias("raft", "consensus"))]
 pub struct Group<M: StateMachine = NoOp> {
     membership: Arc<Membership>,
-    /// The worker runs a machine of exactly this type: the handle must not pass for one of a
-    /// subtype's.
+    /// Makes the handle invariant in `M`, because the worker runs exactly this type.
     machine: PhantomData<fn(M) -> M>,
 }
 
@@ -56,7 +65,7 @@ impl<M: StateMachine> fmt::Debug for Group<M> {
 }
 
 impl<M: StateMachine> Group<M> {
-    /// A handle of `membership`, whose worker runs an `M`.
+    /// Creates a handle of `membership`, whose worker must run an `M`.
     pub(super) const fn new(membership: Arc<Membership>) -> Self {
         Self {
             membership,
@@ -64,49 +73,64 @@ impl<M: StateMachine> Group<M> {
         }
     }
 
-    /// The group's id: the digest of its key and of all that its members agree on.
+    /// Returns the group's id, which is derived from the group key and the write verifier.
     #[must_use]
     pub fn id(&self) -> GroupId {
         self.membership.group
     }
 
-    /// How consensus is run.
+    /// Returns this member's consensus configuration.
     #[must_use]
     pub fn config(&self) -> &Config {
         &self.membership.config
     }
 
-    /// Where this node stands in the group.
+    /// Returns this node's current status in the group.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(group: smalti::Group) {
+    /// let status = group.status();
+    /// println!("{:?}, {} voters", status.role, status.voters.len());
+    /// # }
+    /// ```
     #[must_use]
     pub fn status(&self) -> GroupStatus {
         self.membership.status.get()
     }
 
-    /// The leader, as far as this node knows.
+    /// Returns the leader that this node knows, if any. The result may be stale.
     #[must_use]
     pub fn leader(&self) -> Option<PeerId> {
         self.status().leader
     }
 
-    /// Whether this node leads, as far as it knows.
+    /// Returns whether this node considers itself the leader. The result may be stale.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.status().is_leader()
     }
 
-    /// How far this node knows the log to be committed.
+    /// Returns the highest log index that this node knows to be committed.
     #[must_use]
     pub fn committed(&self) -> Index {
         self.status().committed
     }
 
-    /// Where this node's log ends.
+    /// Returns the position of the last entry in this node's log.
     #[must_use]
     pub fn log_position(&self) -> Position {
         self.status().last
     }
 
-    /// Conditions to wait for.
+    /// Returns a factory for conditions that wait for a state of the group.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// let leader = group.when().leader_elected().await?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn when(&self) -> When {
         When::new(
@@ -120,11 +144,11 @@ impl<M: StateMachine> Group<M> {
         self.membership.begins().await
     }
 
-    /// Looks whether all voters can read values in a command, which are written in `schema`, where those that are `present` are
-    /// written in others.
+    /// Checks that all voters can decode the `values` of a command, which are encoded in `schema`.
+    /// `present` lists the other schemas of the existing values.
     ///
     /// # Errors
-    /// [`CommandError::IncompatibleSchema`].
+    /// [`CommandError::IncompatibleSchema`] if a voter cannot decode a value.
     pub(crate) fn judge<'a>(
         &self,
         schema: &Schema,
@@ -135,58 +159,92 @@ impl<M: StateMachine> Group<M> {
         judged.map_err(CommandError::from)
     }
 
-    /// The status, to be watched.
+    /// Returns the watchable status.
     pub(crate) fn watched(&self) -> &Arc<Watched<GroupStatus>> {
         &self.membership.status
     }
 
-    /// What happens from now on. What was before is in the [status](Self::status), and the
-    /// generations that the node has come through in [`take_generation_changes`](Self::take_generation_changes).
+    /// Subscribes to the group's future events.
+    ///
+    /// Earlier events are not replayed. Use [`status`](Self::status) for the current state, and
+    /// [`take_generation_changes`](Self::take_generation_changes) for past generation changes.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(group: smalti::Group) {
+    /// use smalti::groups::GroupEvent;
+    ///
+    /// let mut events = group.events();
+    /// while let Some(event) = events.recv().await {
+    ///     if let Ok(GroupEvent::QuorumLost { missing, .. }) = event {
+    ///         eprintln!("{} voters are unreachable", missing.len());
+    ///     }
+    /// }
+    /// # }
+    /// ```
     #[must_use]
     pub fn events(&self) -> Events<GroupEvent> {
         Events::new(&self.membership.notices)
     }
 
-    /// How this node has come from one generation of the group to another since it joined, with the
-    /// states that were discarded: all that was not taken yet, the oldest first, each with its
-    /// number. They are numbered from 1, and the [status](GroupStatus::generation_changes) has the number of
-    /// the latest.
+    /// Removes and returns this node's generation changes, oldest first, with the discarded states.
     ///
-    /// Unlike [events](Self::events) they wait for whoever looks for them; [`When::generation_changed`] tells
-    /// that there are some. The latest four are kept: where more have come meanwhile their numbers
-    /// show a gap. All handles take from the same. Nothing is kept across a restart of the node.
-    #[must_use = "what was taken is not kept any more"]
+    /// Each change has a sequence number, starting at 1 when the node joins.
+    /// [`GroupStatus::generation_changes`] is the latest number.
+    ///
+    /// Unlike [events](Self::events), changes are retained until they are taken. Use
+    /// [`When::generation_changed`] to wait for one. Only the latest four are retained, and a gap
+    /// in the numbers indicates evicted changes. All handles share one queue, which does not
+    /// survive a restart of the node.
+    #[must_use = "the returned changes are removed from the queue"]
     pub fn take_generation_changes(&self) -> Vec<(u64, GenerationChange)> {
         self.membership.generation_changes.take()
     }
 
-    /// The bonds with the other members, at this moment.
+    /// Returns the current bonds with the other members.
     #[must_use]
     pub fn bonds(&self) -> Bonds {
         let switchboard = &self.membership.switchboard;
         Bonds(switchboard.topology(self.id()))
     }
 
-    /// Executes a command and gives what the state machine made of it. When it returns, the command
-    /// is committed by a majority of the voters, durably where the group is, and applied on this
-    /// node.
+    /// Executes a command, and returns the state machine's output.
     ///
-    /// It is applied exactly once, however often it has to be sent. Commands of one handle are
-    /// applied in the order in which they were first polled, unless they have to wait before they
-    /// are sent: then each goes when it is polled again. One that is executed after another was
-    /// [fed](Self::feed) is applied after it in any case.
+    /// On success, the command is committed by a majority of the voters and applied on this node.
+    /// In a durable group, that majority has written it to disk. The command is applied exactly
+    /// once, even if it is retried internally.
     ///
-    /// Waits for at most
-    /// twice the [command timeout](super::GroupBuilder::with_command_timeout), and before that
-    /// while 65,536 commands or 64 MiB of this node wait already.
+    /// The commands of one handle are applied in the order in which their futures were first
+    /// polled. The exception is commands that must wait before they are sent, each of which is sent
+    /// when its future is polled again. A command that is executed after [`feed`](Self::feed) has
+    /// returned is always applied after the fed command.
+    ///
+    /// The method applies backpressure while 65,536 commands or 64 MiB are pending on this node. It
+    /// then waits for at most twice the [command
+    /// timeout](super::GroupBuilder::with_command_timeout).
     ///
     /// # Errors
-    /// [`CommandError`]. It tells what was certainly not applied, and is given back, from what may
-    /// have been.
+    /// - If the command is invalid, is rejected or times out, it is never applied.
+    ///   [`CommandError::is_rejected`] is `true`, and the error contains the command.
+    /// - After [`CommandError::Unknown`], the command may have been applied.
+    /// - After [`CommandError::Discarded`], the command has no effect in the surviving generation.
+    /// - After [`CommandError::OutputLost`] or [`CommandError::Undecodable`], the command was
+    ///   applied.
     ///
     /// # Cancel safety
     /// If the future is dropped, the command may still be applied, at most once. The handle remains
     /// usable. Executing the command again can apply it a second time.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::groups::StateMachine;
+    /// # async fn example(
+    /// #     counter: smalti::Group<impl StateMachine<Command = u64, Output = u64>>,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// let executed = counter.execute(5).await?;
+    /// println!("{} at index {}", executed.output, executed.version.index);
+    /// # Ok(()) }
+    /// ```
     pub async fn execute(
         &self,
         command: M::Command,
@@ -215,7 +273,6 @@ impl<M: StateMachine> Group<M> {
     ///
     /// # Examples
     /// ```
-    /// # use smalti_core as smalti;
     /// use smalti::groups::{CommandError, Group, StateMachine};
     ///
     /// async fn sequence<M: StateMachine>(
@@ -240,13 +297,26 @@ impl<M: StateMachine> Group<M> {
         async { pending.await?.await }.instrument(span).await
     }
 
-    /// Executes commands, in their order. Other commands may come between them; they share entries
-    /// of the log, so this is far cheaper than one at a time.
+    /// Executes commands in order, and returns one result per command.
     ///
-    /// Gives one result for each. What holds of [`execute`](Self::execute) holds of each.
+    /// The commands share log entries, which is much cheaper than executing them one at a time. The
+    /// batch is not atomic: other commands may be applied in between. Each command has the
+    /// guarantees and the errors of [`execute`](Self::execute).
     ///
     /// # Cancel safety
     /// If the future is dropped, any of the commands may still be applied, each at most once.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::groups::StateMachine;
+    /// # async fn example(
+    /// #     counter: smalti::Group<impl StateMachine<Command = u64, Output = u64>>,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// for result in counter.execute_many([1, 2, 3]).await {
+    ///     println!("{}", result?.output);
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn execute_many(
         &self,
         commands: impl IntoIterator<Item = M::Command>,
@@ -256,23 +326,54 @@ impl<M: StateMachine> Group<M> {
         executed.instrument(span).await
     }
 
-    /// Hands over a command without waiting for its outcome, which the future that is returned
-    /// gives. Dropping that future takes nothing back.
+    /// Submits a command, and returns a future for its result.
     ///
-    /// Waits while 65,536 commands or 64 MiB of this node wait already. Cancellation safe: where it
-    /// is dropped before it ends, the command is not sent.
+    /// Use this method to pipeline commands. Dropping the returned [`Pending`] does not cancel the
+    /// command. The method applies backpressure while 65,536 commands or 64 MiB are pending on this
+    /// node.
     ///
     /// # Errors
-    /// [`CommandError`], where the command was not sent.
+    /// Fails if the command cannot be encoded for all voters or is too long, if the group does not
+    /// come online within the command timeout, or if the group is sealed or has stopped. The
+    /// command was not sent after an error.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe. If its future is dropped before completion, the command is not
+    /// sent.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::groups::StateMachine;
+    /// # async fn example(
+    /// #     counter: smalti::Group<impl StateMachine<Command = u64, Output = u64>>,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// let first = counter.feed(1).await?;
+    /// let second = counter.feed(2).await?;
+    /// println!("{}, {}", first.await?.output, second.await?.output);
+    /// # Ok(()) }
+    /// ```
     pub async fn feed(&self, command: M::Command) -> Result<Pending<M>, CommandError<M::Command>> {
         Pending::feed(&self.membership, command, None).await
     }
 
-    /// Hands over commands, in their order, without waiting for their outcomes, which the future
-    /// that is returned gives, one for each. Dropping that future takes nothing back.
+    /// Submits commands in order, and returns a future for their results.
     ///
-    /// Waits as [`feed`](Self::feed) does. Where it is dropped before it ends, some of the commands
-    /// may have been sent.
+    /// Dropping the returned [`PendingMany`] does not cancel the commands. The method applies the
+    /// same backpressure as [`feed`](Self::feed).
+    ///
+    /// # Cancel safety
+    /// If this method's future is dropped before completion, some of the commands may have been
+    /// sent.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::groups::StateMachine;
+    /// # async fn example(counter: smalti::Group<impl StateMachine<Command = u64>>) {
+    /// let pending = counter.feed_many([1, 2, 3]).await;
+    /// let results = pending.await;
+    /// assert_eq!(results.len(), 3);
+    /// # }
+    /// ```
     pub async fn feed_many(
         &self,
         commands: impl IntoIterator<Item = M::Command>,
@@ -280,13 +381,30 @@ impl<M: StateMachine> Group<M> {
         PendingMany::feed(&self.membership, commands).await
     }
 
-    /// Asks about the state.
+    /// Runs a read-only query on this node's replica of the state machine.
     ///
-    /// Cancellation safe. Waits for at most [`query_timeout`](Config::query_timeout) where it is
-    /// [`Strong`](Consistency::Strong).
+    /// A [`Strong`](Consistency::Strong) query is linearizable, and waits for at most
+    /// [`query_timeout`](Config::query_timeout). A [`Weak`](Consistency::Weak) query may return
+    /// stale data.
     ///
     /// # Errors
-    /// [`QueryError`].
+    /// [`QueryError::Stopped`] if the group has stopped on this node. A strong query also fails if
+    /// no quorum responds in time, if too many queries are pending, or if the generation is sealed
+    /// or discarded. Queries have no effect, so they can always be retried.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::groups::StateMachine;
+    /// # async fn example(
+    /// #     counter: smalti::Group<impl StateMachine<Query = (), QueryResult = u64>>,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// let count = counter.query((), smalti::Consistency::Strong).await?;
+    /// println!("{}", count.result);
+    /// # Ok(()) }
+    /// ```
     pub async fn query(
         &self,
         query: M::Query,
@@ -294,7 +412,7 @@ impl<M: StateMachine> Group<M> {
     ) -> Result<Queried<M::QueryResult>, QueryError> {
         let mut observed = Span::start(Activity::Query(&self.membership.name));
         let (query, answer) = query::ask::<M>(query);
-        // Where the group has stopped the query is dropped, and the answer fails.
+        // If the group has stopped, the query is dropped and `answer` fails.
         self.membership.tell(Event::Query { query, consistency });
         let span = tracing::debug_span!("query", group = %self.membership.name, ?consistency);
         let answer = answer.instrument(span).await;
@@ -321,7 +439,6 @@ impl<M: StateMachine> Group<M> {
     ///
     /// # Examples
     /// ```
-    /// # use smalti_core as smalti;
     /// use smalti::groups::{Group, LeadershipPreference, OperationRefused};
     ///
     /// fn report_health(group: &Group, is_healthy: bool) -> Result<(), OperationRefused> {
@@ -360,7 +477,6 @@ impl<M: StateMachine> Group<M> {
     ///
     /// # Examples
     /// ```
-    /// # use smalti_core as smalti;
     /// async fn step_down(group: &smalti::Group) {
     ///     match group.transfer_leadership(None).await {
     ///         Ok(leader) => println!("{} leads now", leader.short()),
@@ -417,7 +533,7 @@ impl<M: StateMachine> Group<M> {
     ///
     /// # Examples
     /// ```
-    /// use smalti_core::groups::{Group, OperationRefused};
+    /// use smalti::groups::{Group, OperationRefused};
     ///
     /// fn keep_active(group: &Group) -> Result<(), OperationRefused> {
     ///     match group.status().conflict {
@@ -454,7 +570,6 @@ impl<M: StateMachine> Group<M> {
     ///
     /// # Examples
     /// ```
-    /// # use smalti_core as smalti;
     /// async fn retire(group: smalti::Group, network: smalti::Network) {
     ///     if let Err(error) = group.leave().await {
     ///         eprintln!("do not discard the disk of this node: {error}");
@@ -483,7 +598,6 @@ impl<M: StateMachine> Group<M> {
     ///
     /// # Examples
     /// ```
-    /// # use smalti_core as smalti;
     /// async fn remove_tenant(tenant: smalti::Group) -> Result<(), smalti::groups::DeleteError> {
     ///     tenant.delete().await
     /// }
@@ -498,7 +612,7 @@ impl<M: StateMachine> Group<M> {
         self.membership.departure.released.clone().drop_guard()
     }
 
-    /// Waits until the group has ended on this node, which may join it again then.
+    /// Waits until the group has ended on this node, after which the node may join it again.
     pub(crate) async fn ended(&self) {
         self.membership.ended().await;
     }

@@ -19,7 +19,6 @@ use super::view::GroupStatus;
 ///
 /// # Examples
 /// ```
-/// # use smalti_core as smalti;
 /// # fn report(network: &smalti::Network) {
 /// for group in network.metrics().read().groups {
 ///     if let Some(reason) = &group.unavailable {
@@ -101,7 +100,7 @@ impl Unavailable {
             Self::Stopped(_) => "fix the cause, then restart this node",
             Self::DiskStalled(_) => "check the disk of this node, or replace the node",
             // The message of a `Waiting` contains the specific remedy.
-            Self::Forming(_) => "if this persists, see \"Recovery and backups\" in the user guide",
+            Self::Forming(_) => "if this persists, see \"Backup and recovery\" in the user guide",
             Self::QuorumLost(_) => {
                 "restart or reconnect the unreachable voters; if they are permanently lost, run \
                  `smalti group recover`"

@@ -1,4 +1,4 @@
-//! What comes to a group's worker, in one queue.
+//! The event queue of a group's worker.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -19,17 +19,18 @@ use super::switchboard::Inbox;
 use super::transfers::TransferReply;
 use crate::task::tasks::Running;
 
-/// Bytes of messages that wait for a worker. Beyond it messages are dropped, which consensus bears.
+/// The maximum size of the queued messages of writers, in bytes. Further messages are dropped,
+/// which consensus tolerates.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// The same for messages of members that may only read, beside those: they do not crowd out what
-/// writers say, nor keep it waiting for long.
+/// The separate limit for messages of read-only members, so that they can neither displace the
+/// messages of writers nor delay them for long.
 const OF_READERS_MAX: usize = 8 << 20;
 
-/// What a message in the queue counts for beside its bytes.
+/// The bytes that each queued message is charged in addition to its payload.
 const MESSAGE_OVERHEAD: usize = 256;
 
-/// What can happen to a group on this node.
+/// An input of a group's worker.
 pub(super) enum Event {
     Bonded {
         peer: PeerId,
@@ -49,7 +50,7 @@ pub(super) enum Event {
         commands: Commands,
         /// The only term in which the commands may be applied.
         term: Option<Term>,
-        /// What they count for in the budget.
+        /// The number of budget permits that the commands hold.
         cost: usize,
         reply: oneshot::Sender<Outcomes>,
         sent: Instant,
@@ -60,15 +61,15 @@ pub(super) enum Event {
     },
     TransferLeadership(Option<PeerId>, TransferReply),
     SetPreference(LeadershipPreference),
-    /// A voter that is gone for good is to be removed.
+    /// Removes a voter that has failed permanently.
     Remove(PeerId),
-    /// A group that has lost its quorum is to go on from what is left.
+    /// Forces the recovery of a group that has lost its quorum.
     Recover,
     /// An operator keeps this generation of a conflict.
     Resolve(Generation),
     /// The node leaves the group permanently.
     Leave(LeaveRequest),
-    /// Somebody waits until the node may be stopped.
+    /// Requests the leader's permission to stop this node.
     AskToStop,
 }
 
@@ -79,13 +80,13 @@ pub(super) struct LeaveRequest {
     pub(super) _pending: Running,
 }
 
-/// Puts what comes from bonds and the disk into a worker's queue.
+/// Forwards events from bonds and the store to a worker's queue.
 pub(super) struct Mailbox {
     events: mpsc::UnboundedSender<Event>,
     queued: Arc<MessageBytes>,
 }
 
-/// Bytes of messages in a queue.
+/// The size of the queued messages, in bytes.
 #[derive(Debug, Default)]
 pub(super) struct MessageBytes {
     of_writers: AtomicUsize,
@@ -97,7 +98,7 @@ impl MessageBytes {
         payload.len() + MESSAGE_OVERHEAD
     }
 
-    /// How many there are of those that may write, or of the others, and how many there may be.
+    /// Returns the counter and the limit for writers or for read-only members.
     const fn share(&self, may_write: bool) -> (&AtomicUsize, usize) {
         if may_write {
             (&self.of_writers, MESSAGE_BYTES_MAX)
@@ -106,7 +107,7 @@ impl MessageBytes {
         }
     }
 
-    /// Whether there is room for a message, which is put into the queue then.
+    /// Reserves space for a message, and returns whether it fits.
     fn put(&self, may_write: bool, payload: &Bytes) -> bool {
         let len = Self::of(payload);
         let (queued, max) = self.share(may_write);
@@ -117,7 +118,7 @@ impl MessageBytes {
         has_room
     }
 
-    /// The worker has taken a message from the queue.
+    /// Releases the space of a message that the worker has dequeued.
     pub(super) fn taken(&self, may_write: bool, payload: &Bytes) {
         let (queued, _) = self.share(may_write);
         queued.fetch_sub(Self::of(payload), Ordering::Relaxed);
@@ -129,7 +130,7 @@ impl Mailbox {
         Self { events, queued }
     }
 
-    /// Fails only where the worker has ended, whom nothing concerns any more.
+    /// Enqueues an event, or drops it if the worker has ended.
     fn push(&self, event: Event) {
         let _ = self.events.send(event);
     }
@@ -166,7 +167,7 @@ impl Inbox for Mailbox {
         } else {
             tracing::debug!(
                 peer = %peer.short(),
-                "a message is dropped: the group does not keep up"
+                "dropped a message: the group's queue is full"
             );
         }
     }
@@ -199,7 +200,7 @@ mod tests {
         }
         assert_eq!(senders.pop(), Some(writer));
         assert_eq!(senders, [reader; 7]);
-        // What was taken makes room.
+        // Dequeuing messages frees their space.
         mailbox.message(reader, false, payload);
         assert!(queue.try_recv().is_ok());
     }

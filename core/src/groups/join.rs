@@ -1,4 +1,4 @@
-//! How a group is joined, whatever its state machine is.
+//! The steps of joining a group, independent of the state machine type.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -32,27 +32,29 @@ use crate::task::watched::Watched;
 use crate::tickets::{Gate, Validators};
 use crate::watch;
 
-/// Where a group keeps what it must not forget. All members use the same kind: a node with another one takes no part, and
-/// [says so](super::Waiting::Incompatible).
+/// The storage for a group's log and snapshots.
 ///
-/// There is no store to be written for it: what has to be on disk before what is part of consensus,
-/// so the node keeps the log itself, in either kind.
+/// All members must use the same kind of storage. A node with another kind does not participate,
+/// and reports [`Waiting::Incompatible`](super::Waiting::Incompatible).
+///
+/// Custom storage backends are not supported, because the safety of consensus depends on the order
+/// in which writes become durable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Storage {
-    /// In memory: a node that starts again is another member, and a group whose nodes all stop is
-    /// gone. Default.
+    /// In memory, which is the default. A restarted node joins as a new member, and the group is
+    /// lost if all of its nodes stop.
     #[default]
     InMemory,
-    /// In the node's [data directory](crate::NetworkBuilder::with_data_dir): whatever was
-    /// acknowledged survives a restart of all nodes.
+    /// In the node's [data directory](crate::NetworkBuilder::with_data_dir). Acknowledged writes
+    /// survive a restart of all nodes.
     Durable,
 }
 
-/// A group that is to be joined: all but its state machine.
+/// The options for joining a group, except for the state machine.
 pub(super) struct Joining {
     pub(super) groups: Groups,
-    /// The group's name for people.
+    /// The group's name in logs and metrics.
     pub(super) name: Option<Arc<str>>,
     pub(super) key: GroupKey,
     pub(super) write_key: Option<WriteKey>,
@@ -66,10 +68,10 @@ pub(super) struct Joining {
 }
 
 impl Joining {
-    /// Joins the group; see [`GroupBuilder::join`](super::GroupBuilder::join).
+    /// Joins the group. See [`GroupBuilder::join`](super::GroupBuilder::join).
     ///
-    /// The future is boxed so that it is compiled here: that of an `async fn` is compiled in each
-    /// program that awaits it, with all that it runs.
+    /// The future is boxed so that it is compiled in this crate. The future of an `async fn`, with
+    /// all the code that it runs, is compiled in each crate that awaits it.
     pub(super) fn join(self, machine: Erased) -> BoxFuture<'static, Result<Membership, JoinError>> {
         Box::pin(self.run(machine))
     }
@@ -96,7 +98,7 @@ impl Joining {
         let node = &self.groups.0;
         let disk = node.skipped.disk().await;
 
-        // There must be no `await` below, because only the worker leaves the switchboard.
+        // There must be no `await` below, because only the worker leaves the bond multiplexer.
         let announcement =
             Announcement::new(node.discovery.clone(), group, registration.name.clone())?;
         let (key, switchboard) = (self.key.clone(), node.switchboard.clone());
@@ -312,14 +314,15 @@ impl Joining {
         });
     }
 
-    /// Takes part in the group's creation once this node has a ticket that it would take itself: were it chosen to create the group, nobody would join it.
+    /// Enables group creation once this node has a ticket that its own validators accept. If a node
+    /// without one created the group, no other node would join it.
     fn await_own_ticket(&self, group: GroupId, gate: &Gate) {
         let (local, creation) = (self.groups.0.local, self.groups.0.creation.clone());
         gate.want(&local);
         let mut decisions = gate.decisions();
         let tasks = &self.groups.0.tasks;
         tasks.spawn("await own ticket", async move {
-            // Fails where the node has left the group before.
+            // Fails if the node leaves the group first.
             let admitted = decisions.wait_for(|it| it.get(&local) == Some(&true));
             if admitted.await.is_ok() {
                 creation.send(group, GroupInput::Admitted);
@@ -341,7 +344,7 @@ impl Joining {
         let done = Box::new(move |result| mailbox.stored(result));
         match store.open(group, done).await {
             Ok((store, recovered)) if is_durable => Ok((Some(store), recovered)),
-            // In memory the node would begin without what it has promised and acknowledged.
+            // In memory, the node would forget its votes and the entries that it has acknowledged.
             Ok((_, Some(_))) => Err(JoinError::StorageMismatch(group)),
             Ok((_, None)) => Ok((None, None)),
             Err(error) => Err(JoinError::Storage { group, error }),
@@ -364,7 +367,7 @@ struct Registration {
     entered: Entered,
 }
 
-/// Notes that the node is in the group until it is dropped.
+/// A guard that keeps the group in the node's registry until it is dropped.
 struct Entered {
     groups: Groups,
     group: GroupId,

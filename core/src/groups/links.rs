@@ -1,4 +1,4 @@
-//! Links between members of groups: how one is opened, its two tasks, and how it ends.
+//! Links between group members, each with a reader task and a writer task.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -20,10 +20,10 @@ use crate::connections::{Connections, Lease, LinkError};
 use crate::runtime::{ConnectionError, SendStream, StreamError};
 use crate::task::Tasks;
 
-/// How long opening a link may take, the dial and a stream that the peer has no room for together.
+/// The timeout for opening a link, which includes dialing and waiting for the peer's stream limit.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Frames of bonds, which the machine makes and reads itself.
+/// The protocol of bonds. The bond state machine encodes and decodes the frames itself.
 pub(crate) struct Groups;
 
 impl Protocol for Groups {
@@ -33,17 +33,17 @@ impl Protocol for Groups {
     type Message = ();
 }
 
-/// The user of links, which is told what comes of them.
+/// The receiver of link events.
 pub(super) trait User: Clone + Send + Sync + 'static {
-    /// A frame has come.
+    /// Called when a frame has arrived.
     fn frame(&self, link: LinkId, frame: Bytes);
-    /// The transport has taken a frame.
+    /// Called when the transport has accepted a frame.
     fn sent(&self, link: LinkId);
-    /// The peer has ended a link, or it is lost.
+    /// Called when the peer has closed a link, or the link has failed.
     fn link_closed(&self, link: LinkId, code: Option<CloseCode>);
 }
 
-/// A link to `peer`, or `None` where it cannot be had. It never takes longer than [`OPEN_TIMEOUT`].
+/// Opens a link to `peer`. Returns `None` on failure, or after [`OPEN_TIMEOUT`].
 pub(super) async fn open(
     tasks: &Tasks,
     connections: &Connections,
@@ -53,20 +53,20 @@ pub(super) async fn open(
     match tasks.timeout(OPEN_TIMEOUT, "open bond link", link).await {
         Some(Ok(link)) => Some(link),
         Some(Err(error)) => {
-            tracing::debug!(peer = %peer.short(), %error, "no link with a member");
+            tracing::debug!(peer = %peer.short(), %error, "failed to open a bond link");
             None
         }
         None => {
-            tracing::debug!(peer = %peer.short(), "a member takes no link");
+            tracing::debug!(peer = %peer.short(), "timed out opening a bond link");
             None
         }
     }
 }
 
-/// The switchboard's hold of a link that is up.
+/// The multiplexer's handle of an open link.
 ///
-/// Dropping it ends the link alone: what is queued is sent, for as long as links may take that are
-/// closed, and nothing is read any more.
+/// Dropping the handle closes the link but not its connection. Reading stops, and queued frames are
+/// sent within the time limit for closed links.
 pub(super) struct Outlet {
     pipe: Arc<Pipe>,
     lease: Arc<Lease>,
@@ -74,22 +74,23 @@ pub(super) struct Outlet {
     _closing: DropGuard,
 }
 
-/// The sending half of a link. A task that has a frame for it writes it at once, as far as the
-/// transport takes it, so that it goes out without another task having to run first; the link's
-/// writer does the rest.
+/// The sending half of a link.
+///
+/// A task that sends a frame writes as much as the transport accepts immediately, which avoids a
+/// task switch. The link's writer task writes the remainder.
 struct Pipe(Mutex<PipeState>);
 
 struct PipeState {
     send: Box<dyn SendStream>,
-    /// Frames that the transport has not taken, as chunks; of the first a part may be gone. The
-    /// machine bounds them: it has two at most under way, and what it has queued itself when it
-    /// says farewell.
+    /// The chunks of the frames that the transport has not accepted yet. The first frame may be
+    /// partly written. The state machine bounds the queue to two frames in flight, plus the frames
+    /// that it has queued internally when it sends its leave message.
     frames: VecDeque<Vec<Bytes>>,
-    /// Wakes the writer.
+    /// Wakes the writer task.
     waker: Waker,
-    /// No more frames come.
+    /// Whether no more frames will be queued.
     has_ended: bool,
-    /// The transport takes no more.
+    /// The error after which the transport accepts no more data.
     failed: Option<StreamError>,
 }
 
@@ -110,10 +111,10 @@ impl Pipe {
 }
 
 impl PipeState {
-    /// Writes as much as the transport takes now. Gives how many frames it has taken to their end.
+    /// Writes as much as the transport accepts now, and returns the number of completed frames.
     fn write(&mut self) -> usize {
         let mut taken = 0;
-        // Where the transport takes no more for now, it is the writer that goes on.
+        // Register the writer task's waker, so that it resumes if the transport is full.
         let waker = self.waker.clone();
         let mut cx = Context::from_waker(&waker);
         while self.failed.is_none()
@@ -139,7 +140,7 @@ impl PipeState {
     }
 }
 
-/// Why each end wants no more of a link, as far as it says so.
+/// The close codes of the two ends of a link, if they have set any.
 #[derive(Default)]
 struct Codes {
     own: OnceLock<CloseCode>,
@@ -147,26 +148,28 @@ struct Codes {
 }
 
 impl Outlet {
-    /// Sends a frame after those before it. Gives how many frames the transport has taken
-    /// meanwhile; where the peer wants no more it takes none: the reader hears of that, or the
-    /// machine misses its answers.
+    /// Queues a frame, and returns the number of frames that the transport accepted during the
+    /// call.
+    ///
+    /// If the peer has stopped the stream, no frame is accepted. The reader task detects that, or
+    /// the state machine notices the missing responses.
     pub(super) fn send(&self, frame: Frame) -> usize {
         let mut pipe = self.pipe.lock();
         pipe.frames.push_back(frame.into_chunks());
-        // Others wait for the transport: it will say when it goes on.
+        // Earlier frames are waiting for the transport, which will wake the writer task.
         if pipe.frames.len() > 1 {
             return 0;
         }
         pipe.write()
     }
 
-    /// Ends the link once what was given to it is sent. The peer is shown `code`.
+    /// Closes the link with `code` once all queued frames are sent.
     pub(super) fn finish(self, code: CloseCode) {
-        // Set here alone, and this takes the outlet.
+        // This cannot fail, because only this method sets the code, and it consumes the handle.
         let _ = self.codes.own.set(code);
     }
 
-    /// Closes the connection; what was not sent is lost.
+    /// Closes the connection. Unsent frames are lost.
     pub(super) fn abort(self, code: CloseCode) {
         let connection = self.lease.connection();
         tracing::debug!(peer = %connection.peer().short(), %code, "closing the connection of a member");
@@ -182,7 +185,7 @@ impl Drop for Outlet {
     }
 }
 
-/// What the tasks of one link are made of.
+/// The resources for the two tasks of a link.
 pub(super) struct Ends {
     lease: Arc<Lease>,
     codes: Arc<Codes>,
@@ -191,7 +194,7 @@ pub(super) struct Ends {
     frames: FrameReader,
 }
 
-/// Both sides of a link that is taken into use.
+/// Splits a link into the multiplexer's handle and the resources for its tasks.
 pub(super) fn split(link: Link<Groups>) -> (Outlet, Ends) {
     let (lease, send, frames) = link.into_parts();
     let pipe = Pipe::new(send);
@@ -213,7 +216,7 @@ pub(super) fn split(link: Link<Groups>) -> (Outlet, Ends) {
 }
 
 impl Ends {
-    /// Starts the tasks of the link: one reads, the other writes.
+    /// Spawns the link's reader and writer tasks.
     pub(super) fn start(self, id: LinkId, user: &impl User, tasks: &Tasks) {
         let connection = self.lease.connection().clone();
         let reader = Reader {
@@ -250,10 +253,10 @@ struct Reader<U> {
 }
 
 impl<U: User> Reader<U> {
-    /// Takes what comes to the machine until either end has closed the link, and tells the machine
-    /// of the peer's end.
+    /// Forwards frames to the state machine until either end closes the link, and reports a close
+    /// by the peer.
     async fn run(mut self, closing: CancellationToken) {
-        // Made once: each frame looks at it.
+        // Create the future once, because it is polled for every frame.
         let mut closed = pin!(closing.cancelled());
         loop {
             let frame = crate::select! {
@@ -275,7 +278,7 @@ impl<U: User> Reader<U> {
     fn lost(&self, error: FrameReadError) {
         match error {
             FrameReadError::Stream(error) => {
-                tracing::debug!(peer = %self.lease.connection().peer().short(), %error, "lost the link with a member");
+                tracing::debug!(peer = %self.lease.connection().peer().short(), %error, "bond link lost");
                 self.ended(code_of(&error));
             }
             FrameReadError::Frame(error) => self.violated(&error.into()),
@@ -297,20 +300,20 @@ impl<U: User> Reader<U> {
 struct Writer<U> {
     id: LinkId,
     user: U,
-    /// Keeps the connection until all is sent.
+    /// Keeps the connection open until all frames are sent.
     _lease: Arc<Lease>,
     codes: Arc<Codes>,
     pipe: Arc<Pipe>,
 }
 
 impl<U: User> Writer<U> {
-    /// Writes what the transport has not taken at once, until this end has closed the link and all
-    /// is sent, or the peer wants no more.
+    /// Writes the frames that the transport did not accept immediately. Ends when the link is
+    /// closed locally and all frames are sent, or when the peer stops the stream.
     ///
-    /// That a link is lost is for the reader to find out: it first takes all that has arrived.
+    /// The reader task reports a failed link, because it must first deliver all received frames.
     async fn run(self) {
         if let Err(StreamError::Stopped(code)) = poll_fn(|cx| self.poll(cx)).await {
-            // The first code stays, and there is one.
+            // This is the only place that sets the peer's code.
             let _ = self.codes.peer.set(code);
         }
     }
@@ -322,7 +325,8 @@ impl<U: User> Writer<U> {
                 pipe.waker.clone_from(cx.waker());
                 pipe.write()
             };
-            // Not under the lock of the link, which comes after that of who uses it.
+            // The link's lock must be released here, because the handler's lock is ordered before
+            // it.
             for _ in 0..taken {
                 self.user.sent(self.id);
             }
@@ -332,7 +336,7 @@ impl<U: User> Writer<U> {
         }
     }
 
-    /// Ready where nothing is to be written any more.
+    /// Returns `Ready` once nothing more can be written.
     fn poll_end(&self, cx: &Context<'_>) -> Poll<Result<(), StreamError>> {
         let mut pipe = self.pipe.lock();
         let pipe = &mut *pipe;
@@ -352,7 +356,7 @@ impl<U: User> Writer<U> {
     }
 }
 
-/// The code that the peer has ended a stream with, where it has given one.
+/// Returns the code with which the peer closed a stream, if it set one.
 fn code_of(error: &StreamError) -> Option<CloseCode> {
     let code = match error {
         StreamError::Stopped(code)

@@ -1,4 +1,4 @@
-//! What an application replicates.
+//! The traits that an application implements to replicate its state.
 
 use bytes::{Bytes, BytesMut};
 use serde::Serialize;
@@ -9,20 +9,21 @@ use smalti_base::wire::Values;
 use smalti_base::{schema, unique_id, wire};
 use smalti_consensus::{ApplyContext, LeadershipPreference, RestoreError, Version};
 
-/// What a group replicates: a function of the commands applied to it, in order, and of nothing
-/// else.
+/// A deterministic state machine that a group replicates.
 ///
-/// The same commands must give the same outputs and the same state on every member: no clock, no
-/// randomness, no order of a default-hashed map, nothing of the node it runs on. A machine that
-/// panics stops its group on that node, and only there.
+/// The state must depend only on the sequence of applied commands. The same commands must produce
+/// the same outputs and the same state on every member. Do not use clocks, randomness, the
+/// iteration order of a randomly seeded `HashMap`, or any property of the local node.
 ///
+/// If the state machine panics, the group stops on that node only.
+///
+/// # Examples
 /// ```
 /// use serde::{Deserialize, Serialize};
-/// use smalti_core::groups::{ApplyContext, Serialized, StateMachine};
-/// use smalti_core::id::UniqueId;
-/// use smalti_core::unique_id;
+/// use smalti::groups::{ApplyContext, Serialized, StateMachine};
+/// use smalti::{UniqueId, unique_id};
 ///
-/// /// Counts, and says how far it has come.
+/// /// A counter whose commands return the new total.
 /// #[derive(Default)]
 /// struct Counter(u64);
 ///
@@ -59,8 +60,8 @@ use smalti_consensus::{ApplyContext, LeadershipPreference, RestoreError, Version
 /// assert_eq!(counter.apply(Add(2), context), 2);
 /// ```
 pub trait StateMachine: Send + 'static {
-    /// What changes the state. Bytes that nest deeper than 256 levels are no command: see
-    /// [`decode_bounded`](smalti_base::wire::decode_bounded).
+    /// The type of the commands that change the state. A command must not be nested deeper than 256
+    /// levels (see [`decode_bounded`](smalti_base::wire::decode_bounded)).
     ///
     /// The type may change between versions of the application, and both versions may run in the
     /// group at the same time. Commands are decoded by the names of their fields and variants. A
@@ -68,20 +69,23 @@ pub trait StateMachine: Send + 'static {
     /// [rejected](super::CommandError::IncompatibleSchema) before it is sent, so new commands
     /// become usable once all voters are upgraded.
     type Command: Serialize + DeserializeOwned + Send + 'static;
-    /// What the caller of a command is given. It is kept, encoded, until the caller has it.
+    /// The result of a command. It is retained in encoded form until the caller has received it.
     type Output: Serialize + DeserializeOwned + Send + 'static;
-    /// What asks about the state. Never leaves the node.
+    /// The type of read-only queries. Queries run locally and are never serialized.
     type Query: Send + 'static;
-    /// The answer.
+    /// The result of a query.
     type QueryResult: Send + 'static;
-    /// The state at one moment.
+    /// A point-in-time copy of the state.
     type Snapshot: Snapshot;
 
-    /// Whether commands say themselves how they are encoded, and the application sees to it that all its versions read them.
-    /// Eight bytes less in each command. Default: no.
+    /// Whether commands describe their own encoding. The default is `false`.
+    ///
+    /// If this is `true`, commands have no schema label, which saves eight bytes each. The
+    /// application must then ensure that all of its versions can decode all commands.
     const COMMANDS_DESCRIBE_THEMSELVES: bool = false;
 
-    /// The type of values that commands hold which describe themselves. The members tell each other.
+    /// Returns the type of the values in self-describing commands, which members announce to each
+    /// other.
     #[doc(hidden)]
     fn values(&self) -> Option<TypeInfo> {
         None
@@ -100,16 +104,17 @@ pub trait StateMachine: Send + 'static {
     /// [`GroupKey`](crate::GroupKey) for each state machine.
     fn signature(&self) -> UniqueId;
 
-    /// Applies a command, and gives its output.
+    /// Applies a committed command, and returns its output. This method must be deterministic.
     fn apply(&mut self, command: Self::Command, context: ApplyContext) -> Self::Output;
 
-    /// Applies commands that follow each other, and hands the output of each to `output`, in their
-    /// order. Default: [`apply`](Self::apply) one after the other; worth replacing where several at
-    /// once are cheaper.
+    /// Applies consecutive commands, and passes their outputs to `output` in order.
     ///
-    /// The outcome must not depend on how commands are divided among calls: each member may divide
-    /// them otherwise. All of `commands` must be taken, and one output given for each; anything
-    /// else stops the group on this node, as a panic does.
+    /// The default calls [`apply`](Self::apply) for each command. Override this method if a batch
+    /// is cheaper than individual commands.
+    ///
+    /// The results must not depend on the batch boundaries, which can differ between members. The
+    /// method must consume all `commands` and produce exactly one output for each. Otherwise, the
+    /// group stops on this node, as it does after a panic.
     fn apply_batch(
         &mut self,
         commands: impl Iterator<Item = Self::Command>,
@@ -121,15 +126,18 @@ pub trait StateMachine: Send + 'static {
         }
     }
 
-    /// Answers a query. Nothing is applied meanwhile, so it should be quick.
+    /// Answers a query. No command is applied during the call, so it should return quickly.
     fn query(&self, query: Self::Query) -> Self::QueryResult;
 
-    /// The present state, unmoved by what is applied afterwards. Called each
-    /// [`snapshot_interval`](smalti_consensus::Config::snapshot_interval) entries while
-    /// nothing is applied: a clone of persistent structures is best.
+    /// Returns a snapshot of the current state, which later commands must not affect.
+    ///
+    /// This method is called every
+    /// [`snapshot_interval`](smalti_consensus::Config::snapshot_interval) entries, and no command
+    /// is applied during the call. Persistent data structures are a good fit, because they are
+    /// cheap to clone.
     fn snapshot(&self) -> Self::Snapshot;
 
-    /// Puts a state in place of the present one.
+    /// Replaces the current state with a snapshot.
     fn restore(&mut self, snapshot: Self::Snapshot);
 
     /// Restores a backup into the running group. The default calls [`restore`](Self::restore).
@@ -140,7 +148,8 @@ pub trait StateMachine: Send + 'static {
         self.restore(backup);
     }
 
-    /// Whether a state [can be restored](Self::restore), where that takes more than to read it. The members tell each other.
+    /// Checks that a decoded snapshot [can be restored](Self::restore), if that requires more than
+    /// decoding it.
     #[doc(hidden)]
     fn can_restore(&self, _snapshot: &Self::Snapshot) -> Result<(), RestoreError> {
         Ok(())
@@ -164,42 +173,63 @@ pub trait StateMachine: Send + 'static {
         LeadershipPreference::Normal
     }
 
-    /// Shows the present state, which is at `version`, to whoever looks at it without asking the
-    /// group. Called when what could be applied has been, before the outcomes are told; also where
-    /// `version` alone has moved, by an entry that holds no command. Default: does nothing.
+    /// Publishes the current state, which is at `version`, to readers that do not use queries. The
+    /// default does nothing.
+    ///
+    /// This method is called after the available entries are applied, and before callers receive
+    /// their results. It is also called if only `version` has advanced, because of an entry without
+    /// commands.
     fn publish(&self, version: Option<Version>) {
         let _ = version;
     }
 
-    /// Why this node cannot have the group's state, if it cannot: the group stops on this node
-    /// then, and nothing that came of the state is sent or written. Asked after each command or
-    /// batch of them, and when a state was restored. Default: it can.
+    /// Returns the reason why this node cannot use the current state, if any. The default returns
+    /// `None`.
+    ///
+    /// This method is called after each command or batch, and after a restore. If it returns a
+    /// reason, the group stops on this node, and nothing derived from the state is sent or written.
     fn refusal(&self) -> Option<String> {
         None
     }
 }
 
-/// A state that travels in chunks to members that lack it.
+/// A copy of a state that can be transferred to other members in chunks.
+///
+/// Use [`Serialized`] for a small state that implements the `serde` traits.
+///
+/// # Examples
+/// ```
+/// use smalti::groups::{RestoreError, Serialized, Snapshot};
+///
+/// let chunks = Serialized(vec![1_u64, 2, 3]).chunks(1024);
+/// let Serialized(numbers) = Serialized::<Vec<u64>>::from_chunks(&chunks)?;
+/// assert_eq!(numbers, [1, 2, 3]);
+/// # Ok::<(), RestoreError>(())
+/// ```
 pub trait Snapshot: Send + Sized + 'static {
-    /// Whether equal states give equal chunks on every member, so that one snapshot may be put
-    /// together from several sources at once. Default: no.
+    /// Whether equal states produce equal chunks on every member, so that a snapshot can be
+    /// downloaded from several members in parallel. The default is `false`.
     const CANONICAL: bool = false;
 
-    /// The state as chunks of about `len` bytes each, in order. They are read back before they take the place of the log, which is
-    /// kept where that fails.
+    /// Encodes the state as a sequence of chunks of about `len` bytes each.
+    ///
+    /// The chunks are decoded once before the log is compacted. If that fails, the log is retained.
     fn chunks(&self, len: usize) -> Vec<Bytes>;
 
-    /// The state that the chunks hold.
+    /// Decodes a state from its chunks.
     ///
     /// # Errors
-    /// [`RestoreError`] where they hold none.
+    /// Fails if the chunks are not a valid encoding of this type.
     fn from_chunks(chunks: &[Bytes]) -> Result<Self, RestoreError>;
 }
 
-/// A state that is small enough to be encoded in one go, by its `Serialize`. It must not nest
-/// deeper than 256 levels: see [`decode_bounded`](smalti_base::wire::decode_bounded).
+/// A [`Snapshot`] for a state that is small enough to be serialized as one value.
 ///
-/// The type may change from one version of the application to the next: the state is read by the names of fields and variants.
+/// The state must not be nested deeper than 256 levels (see
+/// [`decode_bounded`](smalti_base::wire::decode_bounded)). Its type may change between versions of
+/// the application, because it is decoded by the names of its fields and variants.
+///
+/// See [`StateMachine`] for an example.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Serialized<T>(pub T);
 
@@ -237,14 +267,25 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Snapshot for Serialized<T
     }
 }
 
-/// A machine without a state: the group is there for its membership and its leader.
+/// A state machine without state, for groups that need only membership and leader election.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::groups::{GroupKey, LeadershipPreference, NoOp};
+///
+/// let observer = NoOp::new(LeadershipPreference::Observer);
+/// let builder = network.groups().with_key(GroupKey::named("scheduler"));
+/// let group = builder.with_state_machine(observer).join().await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NoOp {
     preference: LeadershipPreference,
 }
 
 impl NoOp {
-    /// A member that leads as eagerly as `preference` says.
+    /// Creates a state machine with the given leadership preference.
     #[must_use]
     pub const fn new(preference: LeadershipPreference) -> Self {
         Self { preference }

@@ -1,4 +1,4 @@
-//! The part that all handles of one membership share, whatever the state machine is.
+//! The state that all handles of a group share, independent of the state machine type.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -24,13 +24,13 @@ use crate::task::watched::{Edge, Watched};
 use crate::tickets::Gate;
 use crate::watch;
 
-/// The most that waiting commands may count for together: so many of them, and so many KiB.
+/// The backpressure budget for pending commands. A command costs one permit per started KiB.
 pub(super) const BUDGET: usize = 65_536;
 
-/// A group that the node is in, seen from outside its worker, which ends when this is dropped.
+/// The handles' side of a joined group. Dropping it stops the worker.
 pub(super) struct Membership {
     pub(super) group: GroupId,
-    /// The group's name for people.
+    /// The group's name in logs and metrics.
     pub(super) name: Arc<str>,
     pub(super) config: Config,
     pub(super) writer: Arc<Writer>,
@@ -50,7 +50,8 @@ pub(super) struct Membership {
     pub(super) local: PeerId,
     pub(super) tasks: Tasks,
     pub(super) command_timeout: Duration,
-    /// Whether commands can be written as the voters read them: not before the node has been online, since it does not know them.
+    /// Whether commands can be encoded for the voters, which are unknown until the node has been
+    /// online.
     pub(super) knows_voters: AtomicBool,
 }
 
@@ -70,8 +71,7 @@ impl Drop for Membership {
 }
 
 impl Membership {
-    /// Puts something into the worker's queue. Gives whether it will be looked at: not where the
-    /// group has stopped.
+    /// Sends an event to the worker. Returns `false` if the group has stopped.
     pub(super) fn tell(&self, event: Event) -> bool {
         self.events.send(event).is_ok()
     }
@@ -102,8 +102,8 @@ impl Membership {
         Ok(())
     }
 
-    /// Sends commands that count for `cost`, once the budget allows it. `None`: the group has
-    /// stopped.
+    /// Acquires `cost` permits from the budget and submits the commands. Returns `None` if the
+    /// group has stopped.
     pub(super) async fn send(
         &self,
         commands: Commands,
@@ -111,13 +111,13 @@ impl Membership {
         cost: usize,
     ) -> Option<oneshot::Receiver<Outcomes>> {
         let permits = u32::try_from(cost).unwrap_or(u32::MAX);
-        // Given back by the worker when the request is answered.
+        // The worker returns the permits when it answers the request.
         self.budget.acquire_many(permits).await.ok()?.forget();
         self.hand_over(commands, term, cost)
     }
 
-    /// The part of [`send`](Self::send) that waits for nothing. It stands alone so that it is
-    /// compiled once: an `async fn` is compiled in each program that awaits it.
+    /// The synchronous part of [`send`](Self::send). It is a separate function so that it is
+    /// compiled once, whereas an `async fn` is compiled in each crate that awaits it.
     fn hand_over(
         &self,
         commands: Commands,
@@ -155,10 +155,10 @@ impl Membership {
         }
     }
 
-    /// Waits until the group has ended on this node, which may join it again then.
+    /// Waits until the group has ended on this node, after which the node may join it again.
     pub(super) async fn ended(&self) {
         let mut ended = self.ended.clone();
-        // An error means that the worker is gone.
+        // An error means that the worker has ended.
         let _ = ended.wait_for(|ended| *ended).await;
     }
 

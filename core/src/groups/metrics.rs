@@ -8,22 +8,22 @@ use super::health::Unavailable;
 use super::view::GroupStatus;
 use crate::meters::HistogramSnapshot;
 
-/// How a node stands in one of its groups, and what it has measured there.
+/// A node's status and latency histograms for one of its groups.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct GroupMetrics {
-    /// The group.
+    /// The id of the group.
     pub group: GroupId,
-    /// The name that the application has given it, or the short form of its id.
+    /// The name of the group, or the short form of its id if it has no name.
     pub name: Arc<str>,
-    /// Where the node stands.
+    /// The node's status in the group.
     pub status: GroupStatus,
     /// Why the group cannot serve on this node, or `None` if it can.
     pub unavailable: Option<Unavailable>,
-    /// How long commands of this node took, from when they were sent until they were applied here.
+    /// The latency of this node's commands, from submission until they are applied locally.
     pub commands: HistogramSnapshot,
-    /// How long strong reads of this node took.
+    /// The latency of this node's strong reads.
     pub strong_reads: HistogramSnapshot,
-    /// How long this node knew of no leader, each time that there was none.
+    /// The duration of each period in which this node knew no leader.
     pub elections: HistogramSnapshot,
 }

@@ -1,32 +1,67 @@
-//! Groups of nodes that agree on one history of commands.
+//! Raft groups, which replicate a state machine and elect a leader.
+//!
+//! Nodes that join with the same [`GroupKey`] find each other and form a group. The group orders
+//! commands in a replicated log, and every member applies them to its own replica of a
+//! [`StateMachine`]. Without a state machine, a group provides only membership and leader election.
+//!
+//! Start with [`Groups::with_key`], and use the resulting [`Group`] to [execute](Group::execute)
+//! commands and run [queries](Group::query).
+//!
+//! # Examples
+//! ```no_run
+//! # async fn example<Counter>(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>>
+//! # where
+//! #     Counter: Default,
+//! #     Counter: smalti::groups::StateMachine<Command = u64, Query = (), QueryResult = u64>,
+//! # {
+//! use smalti::groups::{Consistency, GroupKey};
+//!
+//! // `Counter` implements `StateMachine`.
+//! let counter = network
+//!     .groups()
+//!     .with_key(GroupKey::named("counter"))
+//!     .with_state_machine(Counter::default())
+//!     .join()
+//!     .await?;
+//! counter.execute(5).await?;
+//! let total = counter.query((), Consistency::Strong).await?;
+//! println!("{}", total.result);
+//! # Ok(()) }
+//! ```
+//!
+//! # Guarantees
+//! - Within a [generation](Generation), commands and [strong](Consistency::Strong) queries are
+//!   linearizable. [Weak](Consistency::Weak) queries may return stale data.
+//! - A command is applied at most once, and exactly once if it succeeds.
+//! - A group is available while a majority of its voters can reach each other.
+//! - With [`Storage::Durable`], acknowledged commands survive a restart of all nodes.
+//! - A recovery or a split brain can [change the generation](GenerationChange), which may lose
+//!   acknowledged commands.
 
-// Groups on a node: members that agree on one history of commands.
-//
-// | file | what it does |
+// | Module | Contents |
 // | --- | --- |
-// | `registry` | the node's groups, what the catalog says of them, how they end |
-// | `builder`, `join` | what is said of a group before it is joined, and how it is |
-// | `handle` | what applications do with one |
-// | `pending`, `query` | commands and queries, from the handle to their answers |
-// | `creation`, `waiting` | who creates a group, and what a node waits for that looks for one |
-// | `view`, `event` | where the node stands in one and conditions on that; what happens to it |
-// | `generation_changes` | from one generation of a group to another, for whoever looks for it |
-// | `machine` | what applications replicate |
-// | `bytewise`, `erased` | how consensus runs that, whatever its type is |
-// | `membership` | what all handles of one group share with its worker |
+// | `registry` | the node's groups, their catalog state and their shutdown |
+// | `builder`, `join` | the options of a group, and the steps of joining it |
+// | `handle` | the public handle |
+// | `pending`, `query` | commands and queries, from submission to result |
+// | `creation`, `waiting` | group creation, and the reasons why a node waits for a group |
+// | `view`, `event` | status, conditions and events |
+// | `generation_changes` | the history of generation changes |
+// | `machine` | the traits that applications implement |
+// | `bytewise`, `erased` | type erasure of state machines |
+// | `membership` | the state that the handles of a group share with its worker |
 // | `worker`, `inbox`, `calls` | the task that runs one group's consensus |
 // | `transfers` | the callers that wait for a leadership transfer |
 // | `log` | the log lines for operators |
-// | `error` | what can go wrong with a group, a command or a query |
-// | `backup` | the state of a group outside the group, and how it comes back |
+// | `error` | error types |
+// | `backup` | taking and restoring backups |
 // | `authorization` | the credentials that admin commands require |
-// | `skipped` | the entries that an operator has this node pass over |
-// | `level` | whether the node has what its leader had when it was first heard |
+// | `skipped` | the log entries that an operator has told this node to skip |
 // | `switchboard`, `links`, `peers` | bonds with the members of all groups |
 //
-// A program compiles `machine`, `bytewise` and `pending` anew for each of its state machines, and
-// a few lines of `builder`, `handle`, `query` and `erased`. All else, consensus included, is
-// compiled once, in this crate.
+// An application compiles `machine`, `bytewise`, `pending` and a few lines of `builder`, `handle`,
+// `query` and `erased` once per state machine type. Everything else, including consensus, is
+// compiled once in this crate.
 
 mod announcement;
 mod authorization;

@@ -4,16 +4,19 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
 use smalti_consensus::{Generation, Position};
 
-/// An order of an operator to a group.
+/// An admin command for a group, which an operator sends with
+/// [`Network::operate`](crate::Network::operate).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Operation {
-    /// The node, which leads, hands over to another voter.
+    /// Transfers leadership to another voter. The node must be the leader.
     TransferLeadership,
-    /// The node, which leads, removes a voter that is gone for good. Nothing comes of it where the voter is heard: it would be made one again.
+    /// Removes a voter that has failed permanently. The node must be the leader. The command has no
+    /// effect if the voter is reachable, because it would be promoted again.
     Remove(PeerId),
-    /// The group has lost its quorum, and goes on from what the members have that the node is connected with. **What only the missing voters have is lost.**
-    /// See [`Group::recover`](super::Group::recover).
+    /// Forces the recovery of a group that has lost its quorum, from the members that the node is
+    /// connected to. **Writes that only the unreachable voters have are lost.** See
+    /// [`Group::recover`](super::Group::recover).
     Recover,
     /// Keeps this generation of a [conflict](super::GroupStatus::conflict). **The writes of the
     /// other generation are removed.** See [`Group::resolve`](super::Group::resolve).
@@ -31,7 +34,7 @@ pub enum Operation {
     Delete,
 }
 
-/// Why a node does not do what an operator wants.
+/// The reason why a node refused an admin command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum OperationRefused {
@@ -51,17 +54,17 @@ pub enum OperationRefused {
     /// The group requires a ticket, and the caller has not presented a valid one within 5 s.
     #[error("a ticket that the group requires is missing or invalid (see the node's log)")]
     MissingTicket,
-    /// The node is not in the group.
-    #[error("the node is not in the group, or the group has stopped there")]
+    /// The node is not a member of the group, or the group has stopped on the node.
+    #[error("the node is not a member of the group, or the group has stopped on it")]
     NotAMember,
-    /// Only the leader can do it.
-    #[error("the node does not lead the group")]
+    /// The command requires the leader, and the node is not the leader.
+    #[error("the node is not the leader of the group")]
     NotTheLeader,
-    /// The node may only read, and nothing of what it has counts.
-    #[error("the node may only read the group: tell a node that writes to it")]
+    /// The node is a read-only member, whose state is not trusted.
+    #[error("the node is a read-only member of the group; use a writer instead")]
     ReadOnly,
-    /// The group goes on by itself.
-    #[error("the group has its quorum and goes on by itself")]
+    /// The group has a quorum, and does not need a recovery.
+    #[error("the group has a quorum and does not need a recovery")]
     HasQuorum,
     /// The node knows of no conflict between generations of the group.
     #[error("the node knows of no conflict in the group")]
@@ -72,9 +75,10 @@ pub enum OperationRefused {
     /// The node's state machine has not panicked at the entry to skip.
     #[error("the state machine of this node has not failed at this entry")]
     NotPoisoned,
-    /// Nothing can be written down.
+    /// The node cannot persist the command, because the group is in memory or the disk has failed.
     #[error(
-        "the node cannot write it down: it keeps the group in memory, which is gone once all nodes have stopped, or the disk has failed, as its log says"
+        "the node cannot persist the command: the group is in memory, or the disk has failed \
+         (see the node's log)"
     )]
     NotStored,
     /// The group cannot be created, because it exists.

@@ -1,12 +1,12 @@
-//! What the catalog says of peers' groups, as far as it has changed.
+//! Detects catalog changes that affect the groups of peers.
 
 use std::collections::BTreeSet;
 
 use smalti_base::id::{GroupId, PeerId};
 use smalti_discovery::{Catalog, PeerEntry};
 
-/// Peers in groups whose entry says something else than in `earlier`, and the groups that it names
-/// now; none where the peer has gone. Reads what differs, not all that is known.
+/// Returns the peers that are or were in a group and whose entries differ from `earlier`, each with
+/// its current groups. A departed peer has no groups. Only the changed entries are read.
 pub(super) fn changes(earlier: &Catalog, now: &Catalog) -> Vec<(PeerId, BTreeSet<GroupId>)> {
     let mut changes = Vec::new();
     for peer in now.touched_since(earlier) {
@@ -37,7 +37,7 @@ mod tests {
 
     use super::*;
 
-    /// The discovery of a node.
+    /// The discovery state machine of a node.
     struct Node {
         machine: Discovery,
         now: Instant,
@@ -70,7 +70,7 @@ mod tests {
             self.asked(Command::Local(change));
         }
 
-        /// Hears what `peer` says of itself.
+        /// Receives the catalog entry of `peer`.
         fn hears(&mut self, peer: &Self) {
             let entry = peer.machine.local().clone();
             self.asked(Command::Feed(entry));
@@ -86,7 +86,7 @@ mod tests {
         LocalChange::SetGroup(GroupId::from(name), info)
     }
 
-    /// Looks at `node` as the watch of its catalog does.
+    /// Tracks the changes of a node's catalog, like a catalog watch.
     struct Watch(Catalog);
 
     impl Watch {
@@ -109,7 +109,7 @@ mod tests {
         assert_eq!(watch.changes(&node), [(id, vec![group])]);
         assert_eq!(watch.changes(&node), []);
 
-        // Others of its words may make a bond possible that was refused.
+        // Any change of the entry may allow a bond that was previously refused.
         peer.changes(LocalChange::AddTags(vec![Tag::from("t")]));
         node.hears(&peer);
         assert_eq!(watch.changes(&node), [(id, vec![group])]);
@@ -119,7 +119,7 @@ mod tests {
         assert_eq!(watch.changes(&node), [(id, vec![])]);
         peer.changes(LocalChange::RemoveTags(vec![Tag::from("t")]));
         node.hears(&peer);
-        assert_eq!(watch.changes(&node), [], "it is in no group");
+        assert_eq!(watch.changes(&node), [], "the peer is in no group");
     }
 
     #[test]

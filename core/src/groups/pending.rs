@@ -1,4 +1,4 @@
-//! Commands, on their way from a handle into the group, and what becomes of them.
+//! Submits commands to a group, and converts their outcomes into results.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -23,18 +23,21 @@ use super::machine::StateMachine;
 use super::membership::{BUDGET, Membership};
 use crate::observer::{self, Activity, Span};
 
-/// A command that is larger counts in the budget for so many bytes each time.
+/// The number of command bytes per permit of the backpressure budget.
 pub(super) const COST_UNIT: usize = 1_024;
 
-/// Commands that are handed over together are sent once they count for so many.
+/// The cost at which a batch of commands is split into another request.
 const REQUEST_COST: usize = BUDGET / 4;
 
-/// A command that was applied, once, by a majority of the voters' agreement.
+/// The result of a command that a majority of the voters committed and that was applied exactly
+/// once.
+///
+/// This type dereferences to the output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Executed<O> {
-    /// Where in the history of the group.
+    /// The position of the command in the group's history.
     pub version: Version,
-    /// What the state machine gave for it.
+    /// The output of the state machine.
     pub output: O,
 }
 
@@ -58,7 +61,7 @@ impl<O> From<Executed<O>> for Version {
     }
 }
 
-/// The output of a command of `M`, or why there is none.
+/// The result of a command of `M`.
 type ExecutedOr<M> =
     Result<Executed<<M as StateMachine>::Output>, CommandError<<M as StateMachine>::Command>>;
 
@@ -75,7 +78,7 @@ impl From<Incompatible> for CommandError<()> {
     }
 }
 
-/// Adds a command to others, and gives what it counts for in the budget.
+/// Appends a command to a batch, and returns its cost in budget permits.
 fn encode<C: Serialize + DeserializeOwned + 'static>(
     command: &C,
     writer: &Writer,
@@ -87,11 +90,11 @@ fn encode<C: Serialize + DeserializeOwned + 'static>(
     if len > COMMAND_LEN_MAX {
         return Err(CommandError::TooLong { command: (), len });
     }
-    // With what precedes it in a batch: the machine, which rejects what is too much, counts that too.
+    // Include the command's framing, because consensus counts it against its own limit.
     Ok((to.len_bytes() - before).div_ceil(COST_UNIT))
 }
 
-/// The result for the caller of a command that has ended.
+/// Converts the outcome of a call into the caller's result.
 fn result<C, O: DeserializeOwned>(
     group: &Membership,
     command: C,
@@ -104,10 +107,10 @@ fn result<C, O: DeserializeOwned>(
     }
 }
 
-/// Why a command gave nothing.
+/// Converts an outcome without an output into an error.
 fn error(group: &Membership, outcome: Outcome) -> CommandError<()> {
     match outcome {
-        // One that was applied is told with its output, where that is known.
+        // An applied command only gets here if its output is unavailable.
         Outcome::Applied(..) | Outcome::OutputLost { .. } => CommandError::OutputLost,
         Outcome::GivenUp => CommandError::TimedOut(()),
         Outcome::Unknown => CommandError::Unknown,
@@ -133,7 +136,7 @@ fn error(group: &Membership, outcome: Outcome) -> CommandError<()> {
     }
 }
 
-/// The output of a command that was applied.
+/// Decodes the output of an applied command.
 fn executed<C, O: DeserializeOwned>(
     command: C,
     version: Version,
@@ -155,8 +158,11 @@ fn observed<O, C>(result: &Result<Executed<O>, CommandError<C>>) -> observer::Ou
     }
 }
 
-/// The outcome of a command that was handed over.
-#[must_use = "the outcome of a command is known only to who awaits it"]
+/// A future for the result of a command that was submitted with
+/// [`Group::feed`](super::Group::feed).
+///
+/// Dropping the future does not cancel the command.
+#[must_use = "the result of the command is lost unless the future is awaited"]
 pub struct Pending<M: StateMachine> {
     answer: oneshot::Receiver<Outcomes>,
     /// Taken when the future completes.
@@ -171,7 +177,7 @@ impl<M: StateMachine> std::fmt::Debug for Pending<M> {
     }
 }
 
-// Nothing in it is pinned.
+// No field is structurally pinned.
 impl<M: StateMachine> Unpin for Pending<M> {}
 
 impl<M: StateMachine> Pending<M> {
@@ -224,8 +230,11 @@ impl<M: StateMachine> Future for Pending<M> {
     }
 }
 
-/// The outcomes of commands that were handed over together, in their order.
-#[must_use = "the outcomes of commands are known only to who awaits them"]
+/// A future for the results of commands that were submitted with
+/// [`Group::feed_many`](super::Group::feed_many).
+///
+/// The results are in the order of the commands. Dropping the future does not cancel the commands.
+#[must_use = "the results of the commands are lost unless the future is awaited"]
 pub struct PendingMany<M: StateMachine> {
     requests: VecDeque<Sent<M>>,
     results: Vec<ExecutedOr<M>>,
@@ -239,10 +248,10 @@ impl<M: StateMachine> std::fmt::Debug for PendingMany<M> {
     }
 }
 
-/// Commands that are handed over together.
+/// Commands that are submitted in one request.
 struct Request<C> {
     commands: Vec<C>,
-    /// Those that cannot be sent, by their place, and why.
+    /// The index and the error of each command that cannot be sent.
     refused: Vec<(usize, CommandError<()>)>,
 }
 
@@ -257,11 +266,11 @@ impl<C> Default for Request<C> {
 
 struct Sent<M: StateMachine> {
     request: Request<M::Command>,
-    /// `None`: the group has stopped.
+    /// `None` if the group has stopped.
     answer: Option<oneshot::Receiver<Outcomes>>,
 }
 
-// Nothing in it is pinned.
+// No field is structurally pinned.
 impl<M: StateMachine> Unpin for PendingMany<M> {}
 
 impl<M: StateMachine> PendingMany<M> {
@@ -299,7 +308,7 @@ impl<M: StateMachine> PendingMany<M> {
                 pending
                     .send(request, encoded.take(), std::mem::take(&mut cost))
                     .await;
-                // A voter of another version may have come meanwhile.
+                // A voter with another version may have joined in the meantime.
                 encoded = group.writer.builder();
             }
         }
@@ -310,7 +319,7 @@ impl<M: StateMachine> PendingMany<M> {
     async fn send(&mut self, request: Request<M::Command>, encoded: Commands, cost: usize) {
         let answer = if encoded.is_empty() {
             let (reply, answer) = oneshot::channel();
-            // The receiver is here.
+            // This cannot fail, because the receiver is still in scope.
             let _ = reply.send(Outcomes::default());
             Some(answer)
         } else {
@@ -319,7 +328,7 @@ impl<M: StateMachine> PendingMany<M> {
         self.requests.push_back(Sent { request, answer });
     }
 
-    /// Notes what became of a request; `None`: the group had stopped.
+    /// Appends the results of a request. `outcomes` is `None` if the group had stopped.
     fn take(&mut self, request: Request<M::Command>, outcomes: Option<Outcomes>) {
         let Request { commands, refused } = request;
         let sent = commands.len() - refused.len();
@@ -328,7 +337,7 @@ impl<M: StateMachine> PendingMany<M> {
         let (results, group) = (&mut self.results, &self.group);
         let mut commands = (0..).zip(commands);
         let mut refused = refused.into_iter().peekable();
-        // The next that was sent; those before it were not.
+        // Returns the next command that was sent, after recording the errors of unsent commands.
         let mut next = |results: &mut Vec<ExecutedOr<M>>| loop {
             let (place, command) = commands.next()?;
             match refused.next_if(|(at, _)| *at == place) {

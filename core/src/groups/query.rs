@@ -1,4 +1,4 @@
-//! Queries, on their way from a handle to the state that answers them.
+//! Passes queries from a handle to the state machine.
 
 use std::ops::Deref;
 
@@ -9,22 +9,40 @@ use super::erased::Erased;
 use super::error::QueryError;
 use super::machine::StateMachine;
 
-/// What a query sees.
+/// The consistency level of a read.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(
+/// #     group: smalti::Group<impl smalti::groups::StateMachine<Query = ()>>,
+/// # ) -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::Consistency;
+///
+/// let possibly_stale = group.query((), Consistency::Weak).await?;
+/// let linearizable = group.query((), Consistency::Strong).await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Consistency {
-    /// The state of this node, which may be behind. Answered at once.
+    /// Reads this node's replica immediately. The result may be stale.
     Weak,
-    /// All that was acknowledged anywhere before the query began (linearizable). Takes one round
-    /// trip at the leader, two elsewhere, and fails while no majority can be reached.
+    /// A linearizable read, which sees all writes that were acknowledged on any node before it
+    /// began.
+    ///
+    /// The read takes one round trip on the leader and two on other members. It fails while no
+    /// majority of the voters is reachable.
     Strong,
 }
 
-/// The answer to a query.
+/// The result of a query, with the version that it read.
+///
+/// This type dereferences to the result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Queried<R> {
-    /// The state that it was read from; `None` before this node belongs to the group.
+    /// The version of the state that was read, or `None` if this node has not joined a generation
+    /// yet.
     pub version: Option<Version>,
-    /// What the state machine said.
+    /// The result of the state machine.
     pub result: R,
 }
 
@@ -36,17 +54,16 @@ impl<R> Deref for Queried<R> {
     }
 }
 
-/// The answer to a query of `M`, for its caller.
+/// The result that the caller of a query of `M` receives.
 type Answer<M> = Result<Queried<<M as StateMachine>::QueryResult>, QueryError>;
 
-/// A state that has come far enough, and its version.
+/// A state that is recent enough for a query, and its version.
 pub(super) type State<'a> = (&'a Erased, Option<Version>);
 
-/// Tells a caller what the state answers to its query, or why nothing does. The worker need not
-/// know the types of either.
+/// A type-erased query, which runs on the state and sends the result or the error to its caller.
 pub(super) type Query = Box<dyn FnOnce(Result<State<'_>, QueryError>) + Send>;
 
-/// A query of `M`, and where its answer comes.
+/// Erases the type of a query of `M`, and returns it with the receiver for its result.
 pub(super) fn ask<M: StateMachine>(query: M::Query) -> (Query, oneshot::Receiver<Answer<M>>) {
     let (reply, answer) = oneshot::channel();
     let query = Box::new(move |state: Result<State<'_>, QueryError>| {
@@ -54,7 +71,7 @@ pub(super) fn ask<M: StateMachine>(query: M::Query) -> (Query, oneshot::Receiver
             let result = machine.query::<M>(query).map_err(QueryError::Stopped)?;
             Ok(Queried { version, result })
         });
-        // Nobody listens where the caller has gone.
+        // The caller may have dropped its future.
         let _ = reply.send(answer);
     });
     (query, answer)

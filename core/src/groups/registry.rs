@@ -1,4 +1,4 @@
-//! The groups of a node: who is in which, what the catalog says of them, and how they end.
+//! The registry of a node's groups, which tracks their catalog state and shuts them down.
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,7 +39,18 @@ use crate::watch;
 /// How long a node that shuts down waits until its bootstrap peers have its leave messages.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The groups of a node. A clone is the same node's.
+/// The entry point for joining and managing a node's Raft groups.
+///
+/// Get it from [`Network::groups`](crate::Network::groups). Clones refer to the same node.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// let groups = network.groups();
+/// let group = groups.with_key(smalti::GroupKey::named("scheduler")).join().await?;
+/// assert!(groups.joined().contains(&group.id()));
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct Groups(pub(super) Arc<Shared>);
 
@@ -59,17 +70,17 @@ pub(super) struct Shared {
     pub(super) default_config: smalti_consensus::Config,
     pub(super) started_at: Instant,
     members: Mutex<BTreeMap<GroupId, Joined>>,
-    /// Told when a group was added.
+    /// Notified when a group is added.
     added: Notify,
     shutdown: CancellationToken,
 }
 
-/// A group that the node is in.
+/// A group that the node has joined.
 pub(super) struct Joined {
-    /// The group's name for people.
+    /// The group's name in logs and metrics.
     pub(super) name: Arc<str>,
     pub(super) keyring: Keyring,
-    /// The worker's queue. Sending fails only where the worker has ended, which nothing concerns any more.
+    /// The worker's queue. Sending fails only if the worker has ended.
     pub(super) events: mpsc::UnboundedSender<Event>,
     /// Whether the catalog lists another node that holds the log, as last reported.
     pub(super) is_advertised: Option<bool>,
@@ -77,15 +88,16 @@ pub(super) struct Joined {
     pub(super) meter: Arc<GroupMeter>,
     pub(super) departure: Departure,
     pub(super) ended: watch::Receiver<bool>,
-    /// Whether the node keeps what it has of the group on its disk.
+    /// Whether the node stores the group on disk.
     pub(super) is_durable: bool,
-    /// The group has failed on this node, which may join it again. It is kept so that operators see it.
+    /// Whether the group has failed on this node, which may then join it again. The entry is
+    /// retained so that operators can see the failure.
     pub(super) is_over: bool,
     /// The state that a higher layer has attached to the group.
     pub(super) attachment: Option<Arc<dyn Any + Send + Sync>>,
 }
 
-/// What the groups of a node rest on.
+/// The dependencies and settings of a node's groups.
 pub(crate) struct Foundation<'a> {
     pub(crate) tasks: &'a Tasks,
     pub(crate) secret_key: SecretKey,
@@ -102,7 +114,7 @@ pub(crate) struct Foundation<'a> {
     pub(crate) consensus: smalti_consensus::Config,
 }
 
-/// Starts to keep bonds. The node is in no group yet.
+/// Starts the bond multiplexer and group creation, and returns an empty registry.
 pub(crate) fn start(foundation: Foundation<'_>) -> Groups {
     let tasks = foundation.tasks.child();
     let switchboard = Switchboard::start(
@@ -138,7 +150,7 @@ pub(crate) fn start(foundation: Foundation<'_>) -> Groups {
 }
 
 impl Groups {
-    /// The groups that this node is in, in ascending order.
+    /// Returns the ids of the groups that this node has joined, in ascending order.
     #[must_use]
     pub fn joined(&self) -> Vec<GroupId> {
         let members = self.members();
@@ -167,6 +179,17 @@ impl Groups {
     /// # Errors
     /// [`OperationRefused::Exists`] if the node belongs to a generation or a member was alive in
     /// the last 60 s, and [`OperationRefused::NotAMember`] if the node has not joined the group.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let key = smalti::GroupKey::named("ledger");
+    /// let group = network.groups().with_key(key).join_only().join().await?;
+    /// // Later, once an operator has confirmed that the group does not exist:
+    /// network.groups().create(group.id())?;
+    /// group.when().online().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn create(&self, group: GroupId) -> Result<(), OperationRefused> {
         self.force_creation(group, false)
     }
@@ -196,7 +219,7 @@ impl Groups {
         }
     }
 
-    /// Where the node stands in its groups, and what it has measured there.
+    /// Returns the status and the metrics of each group.
     pub(crate) fn metrics(&self) -> Vec<GroupMetrics> {
         let stall = self.0.store.as_ref().and_then(Store::stall);
         let members = self.members();
@@ -266,7 +289,8 @@ impl Groups {
         }
     }
 
-    /// Tells the group. Gives the entry that is to be passed over and its generation, if that is what is wanted.
+    /// Validates an operation and forwards it to the group. For a skip, returns the generation and
+    /// the entry to persist.
     fn begin(
         &self,
         group: GroupId,
@@ -322,7 +346,8 @@ impl Groups {
         name.unwrap_or_else(|| group.short().into())
     }
 
-    /// Tells the worker of a group, and gives the group's name; `None` where the node is not in it.
+    /// Sends an event to a group's worker, and returns the group's name. Returns `None` if the node
+    /// is not a member.
     pub(super) fn tell_member(&self, group: GroupId, event: Event) -> Option<Arc<str>> {
         let members = self.members();
         let joined = members.get(&group)?;
@@ -330,14 +355,15 @@ impl Groups {
         Some(joined.name.clone())
     }
 
-    /// Where the node stands in a group, and whether it may write; `None` where it is not in it.
+    /// Returns the node's status in a group and whether it may write, or `None` if it is not a
+    /// member.
     pub(super) fn standing(&self, group: GroupId) -> Option<(GroupStatus, bool)> {
         let members = self.members();
         let joined = members.get(&group).filter(|joined| !joined.is_over)?;
         Some((joined.status.get(), joined.keyring.may_write()))
     }
 
-    /// How often peers have broken the protocol of bonds since the node's start.
+    /// Returns the number of bond protocol violations by peers since the node started.
     pub(crate) fn violations(&self) -> u64 {
         self.0.switchboard.stats().violations
     }
@@ -350,7 +376,7 @@ impl Groups {
         ChaCha8Rng::from_seed(self.0.tasks.runtime().seed("group"))
     }
 
-    /// What ends when the node shuts down.
+    /// Returns the token that is cancelled when the node shuts down.
     pub(super) fn shutdown(&self) -> &CancellationToken {
         &self.0.shutdown
     }
@@ -370,12 +396,12 @@ impl Groups {
         if !departure.released.is_cancelled() && status.get().stopped.is_none() {
             return false;
         }
-        // An error means that the worker is gone.
+        // An error means that the worker has ended.
         let _ = ended.wait_for(|ended| *ended).await;
         true
     }
 
-    /// Notes that the node is in a group, unless it is already.
+    /// Registers a group. Returns `false` if the node has already joined it.
     pub(super) fn enter(&self, group: GroupId, joined: Joined) -> bool {
         let mut members = self.members();
         if members.get(&group).is_some_and(|joined| !joined.is_over) {
@@ -400,12 +426,12 @@ impl Groups {
         }
     }
 
-    /// Ends all groups, and then all bonds. Takes as long as the slowest departure does.
+    /// Stops all groups and then closes all bonds. Waits for the slowest departure.
     pub(crate) async fn shut_down(&self) {
         self.0.shutdown.cancel();
         let ended: Vec<_> = self.members().values().map(|it| it.ended.clone()).collect();
         for mut ended in ended {
-            // An error means that the worker is gone.
+            // An error means that the worker has ended.
             let _ = ended.wait_for(|ended| *ended).await;
         }
         // A registration that is not withdrawn in time expires later.
@@ -416,7 +442,7 @@ impl Groups {
         futures_util::future::join(left, self.0.switchboard.close()).await;
     }
 
-    /// Lets go of the data directory, once no task of the node runs any more.
+    /// Releases the data directory. All tasks of the node must have ended.
     pub(crate) async fn close_disk(&self) {
         self.0.skipped.close().await;
     }
@@ -428,17 +454,19 @@ impl Groups {
         loop {
             self.tell(&watch.current(), &mut fellows);
             crate::select! {
-                // Fails only where the node shuts down.
+                // Fails only if the node shuts down.
                 changed = watch.changed() => if changed.is_err() { return },
                 () = self.0.added.notified() => {},
             }
         }
     }
 
-    /// `fellows` are the peers that share a group with this node.
+    /// Reports the changes in `catalog`. `fellows` caches the peers that share a group with this
+    /// node.
     fn tell(&self, catalog: &Catalog, fellows: &mut Selection) {
         let mut members = self.members();
-        // A group that was just joined must hear of all its members at once, or it may be created a second time.
+        // A newly joined group must learn of all existing members immediately, or it may be created
+        // a second time.
         if members
             .values()
             .any(|membership| membership.is_advertised.is_none())

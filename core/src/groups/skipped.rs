@@ -1,4 +1,5 @@
-//! The entries that an operator has this node pass over, kept in its data directory: see [`GroupBuilder::skip_entry`](super::GroupBuilder::skip_entry).
+//! Persists the log entries that an operator has told this node to skip. See
+//! [`GroupBuilder::skip_entry`](super::GroupBuilder::skip_entry).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,27 +11,27 @@ use tokio::sync::Mutex;
 use crate::runtime::{Disk, Runtime};
 use crate::store::text_file;
 
-/// The entries of one generation of a group. Another one has other entries at their places.
+/// The scope of a skipped entry. Another generation has different entries at the same positions.
 type Of = (GroupId, Generation);
 
-/// The file. Each line has a group, the generation of it, and an entry.
+/// The name of the file. Each line contains a group, a generation and an entry.
 const NAME: &str = "skipped";
 
-/// See the module.
+/// The skipped entries of all groups, backed by a file in the data directory.
 pub(crate) struct SkippedEntries {
     runtime: Arc<dyn Runtime>,
-    /// Locked while the file is written: what comes meanwhile is written after it.
+    /// Locked while the file is written, which serializes concurrent updates.
     kept: Mutex<Kept>,
 }
 
 struct Kept {
-    /// `None`: the node has no data directory, or has let go of it.
+    /// `None` if the node has no data directory or has released it.
     disk: Option<Arc<dyn Disk>>,
     all: BTreeMap<Of, BTreeSet<Position>>,
 }
 
 impl SkippedEntries {
-    /// Those that the file names.
+    /// Loads the entries from the file.
     pub(crate) async fn read(runtime: Arc<dyn Runtime>, disk: Option<Arc<dyn Disk>>) -> Self {
         let text = match &disk {
             Some(disk) => text_file::read(&*runtime, disk.clone(), NAME).await,
@@ -55,14 +56,15 @@ impl SkippedEntries {
         }
     }
 
-    /// Those of a generation.
+    /// Returns the skipped entries of a generation.
     pub(super) async fn of(&self, group: GroupId, generation: Generation) -> BTreeSet<Position> {
         let kept = self.kept.lock().await;
         let found = kept.all.get(&(group, generation));
         found.cloned().unwrap_or_default()
     }
 
-    /// Adds one, to be passed over from the next start of the group on. Gives whether it is written down.
+    /// Adds an entry, which is skipped from the next start of the group. Returns whether the entry
+    /// was persisted.
     pub(super) async fn add(
         &self,
         group: GroupId,
@@ -93,7 +95,7 @@ impl SkippedEntries {
         self.kept.lock().await.disk.clone()
     }
 
-    /// Lets go of the data directory.
+    /// Releases the data directory.
     pub(super) async fn close(&self) {
         self.kept.lock().await.disk = None;
     }

@@ -1,10 +1,10 @@
-//! Runs the machine of all bonds, and tells each group what is its own.
+//! Runs the bond state machine, and multiplexes all groups of a node over its links.
 //!
-//! The machine is behind one lock that is held for a step at a time: a task that has something for it,
-//! be it a frame of a link or what a group says, lets the machine take it and carries out what
-//! follows, so that nothing changes tasks on its way but where it enters the node, or where a
-//! transport is full. Groups are told under the lock too, which keeps what they hear in the order
-//! in which it happened; see [`Inbox`] for what that asks of them.
+//! The state machine is behind a single lock, which is held for one step at a time. A task that has
+//! an input, such as a received frame or a group's message, runs the step and executes its outputs
+//! itself. A message therefore changes tasks only when it enters the node or when the transport is
+//! full. Groups are also notified under the lock, which preserves the order of events. See
+//! [`Inbox`] for the resulting requirements.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -38,64 +38,64 @@ use crate::task::timer::Timer;
 use crate::tickets::{Decisions, Gate};
 use crate::{tickets, watch};
 
-/// Groups that a node answers for though it has left them, at most.
+/// The maximum number of groups for which a node responds as a departed member.
 const FORMERS_MAX: usize = 64;
 
-/// The longest message that is heard for them.
+/// The maximum size of a message that a departed member handles, in bytes.
 const FORMER_HEARS_MAX: usize = 64 << 10;
 
-/// What a group is told of its bonds.
+/// The receiver of a group's bond events and messages.
 ///
-/// In the order in which it happened, from the return of [`Switchboard::join`] to that of
-/// [`Switchboard::leave`] at the latest. Called under the switchboard's lock: it must neither wait
-/// nor call the switchboard, nor take a lock that anybody holds who calls the switchboard. To put
-/// what it is told into a queue and to wake a task is what it is for. A queue that is full may drop
-/// messages, as links do, but nothing else.
+/// The methods are called in event order, at the latest from the return of [`Switchboard::join`]
+/// and until the return of [`Switchboard::leave`]. They run under the multiplexer's lock, so they
+/// must not block, call the multiplexer, or take a lock that a caller of the multiplexer holds. An
+/// implementation should only enqueue the event and wake a task. A full queue may drop messages, as
+/// links do, but must not drop other events.
 pub(super) trait Inbox: Send + Sync + 'static {
-    /// There is a bond with `peer`, which may write or not.
+    /// Called when a bond with `peer` is established.
     fn bonded(&self, peer: PeerId, may_write: bool);
-    /// There is none any more.
+    /// Called when the bond with `peer` has ended.
     fn unbonded(&self, peer: PeerId);
-    /// The node of `peer`, which is bonded, is heard, or no longer.
+    /// Called when a bonded peer becomes reachable or unreachable.
     fn heard(&self, peer: PeerId, is_heard: bool);
-    /// `peer`, which is bonded, and may write or not, says something.
+    /// Called with a message from a bonded peer.
     fn message(&self, peer: PeerId, may_write: bool, payload: Bytes);
-    /// No bond with `peer` comes about, for now at least.
+    /// Called when a bond with `peer` is refused, possibly only temporarily.
     fn refused(&self, peer: PeerId, why: BondRefusal);
 }
 
-/// What a group says to a member.
+/// A message from a group to one of its members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Outgoing {
-    /// To whom.
+    /// The recipient.
     pub(super) peer: PeerId,
-    /// What, of [`PAYLOAD_LEN_MAX`](bonds::PAYLOAD_LEN_MAX) bytes at most.
+    /// The encoded message, of at most [`PAYLOAD_LEN_MAX`](bonds::PAYLOAD_LEN_MAX) bytes.
     pub(super) payload: Bytes,
-    /// It may wait a little for others to share a frame with.
+    /// Whether the message may be delayed briefly to share a frame with other messages.
     pub(super) can_wait: bool,
 }
 
-/// All bonds of a node. A clone is the same.
+/// A handle of the multiplexer for all bonds of a node. Clones share its state.
 #[derive(Clone)]
 pub(crate) struct Switchboard(Arc<Shared>);
 
 struct Shared {
-    /// Links and what they have to send, until they have closed.
+    /// The link tasks, which run until they have sent their queued frames and closed.
     tasks: Tasks,
-    /// Everything else, which ends first.
+    /// All other tasks, which are cancelled first.
     receiving: Tasks,
     connections: Connections,
     state: Mutex<State>,
-    /// Told when something is due earlier than the timer knows.
+    /// Notified when the next deadline is earlier than the timer's.
     earlier: Notify,
 }
 
 struct State {
     bonds: Bonds,
     inboxes: BTreeMap<GroupId, Arc<dyn Inbox>>,
-    /// Of the groups that ask for tickets.
+    /// The gates of the groups that require tickets.
     gates: BTreeMap<GroupId, Gate>,
-    /// The groups that this node answers for though it has left them, the one that it left last at the end.
+    /// The groups for which this node responds as a departed member, in order of departure.
     formers: VecDeque<(GroupId, Former)>,
     /// The groups in which each peer is bonded.
     bonded: BTreeMap<PeerId, (Option<PeerWatch>, BTreeSet<GroupId>)>,
@@ -103,12 +103,12 @@ struct State {
     suspects: Suspects,
     outlets: BTreeMap<LinkId, Outlet>,
     links_opened: u64,
-    /// When the timer wakes.
+    /// The timer's current deadline.
     wakes_at: Instant,
 }
 
 impl Switchboard {
-    /// Starts to take links that peers open. The configuration must be valid.
+    /// Starts the multiplexer, and accepts incoming links. The configuration must be valid.
     pub(crate) fn start(
         tasks: &Tasks,
         connections: &Connections,
@@ -147,7 +147,7 @@ impl Switchboard {
         switchboard
     }
 
-    /// This node is in `group` from now on, which it was not before.
+    /// Adds `group`, which must not be joined already.
     pub(super) fn join(
         &self,
         group: GroupId,
@@ -157,7 +157,7 @@ impl Switchboard {
         inbox: Arc<dyn Inbox>,
     ) {
         let mut turn = self.turn();
-        // The inbox is not told of the end of bonds that it never had.
+        // End the departed member's bonds first, so that the new inbox is not notified of them.
         if turn.state.formers.iter().any(|(of, _)| *of == group) {
             turn.state.formers.retain(|(of, _)| *of != group);
             turn.handle(Input::Left(group));
@@ -180,7 +180,7 @@ impl Switchboard {
         });
     }
 
-    /// Tells the machine whom the group's gate lets in, until the node has left the group.
+    /// Forwards the gate's decisions to the state machine until the node leaves the group.
     async fn watch_tickets(
         self,
         group: GroupId,
@@ -206,8 +206,8 @@ impl Switchboard {
         }
     }
 
-    /// This node has left `group`, keeps nothing of it, and answers for what it was until it joins the
-    /// group again.
+    /// Responds as a departed member of `group` until the node joins it again. The node must have
+    /// left the group and deleted its state.
     pub(super) fn answer_for(
         &self,
         former: Former,
@@ -225,24 +225,26 @@ impl Switchboard {
         turn.handle(Input::Former { group, key, access });
     }
 
-    /// Asks these peers for a bond in `group`, and no others that the catalog does not name there.
+    /// Sets the peers to bond with in `group`, in addition to those that the catalog lists as
+    /// members.
     pub(super) fn seek(&self, group: GroupId, peers: BTreeSet<PeerId>) {
         self.turn().handle(Input::Seek { group, peers });
     }
 
-    /// This node is in `group` no longer. Its inbox is told of the end of its bonds, and of nothing
-    /// from then on.
+    /// Removes `group`. Its inbox is notified that its bonds have ended, and receives no later
+    /// events.
     pub(super) fn leave(&self, group: GroupId) {
         let mut turn = self.turn();
         turn.handle(Input::Left(group));
         let inbox = turn.state.inboxes.remove(&group);
         let gate = turn.state.gates.remove(&group);
         drop(turn);
-        // It may be the last of its group, with whatever hangs on that.
+        // Drop these outside the lock, because they may be the last references to the group's
+        // state.
         drop((inbox, gate));
     }
 
-    /// Takes all of `messages`, which `group` says. What is said to peers without a bond is lost.
+    /// Sends and drains the `messages` of `group`. Messages to peers without a bond are dropped.
     pub(super) fn send(&self, group: GroupId, messages: &mut Vec<Outgoing>) {
         if messages.is_empty() {
             return;
@@ -263,28 +265,28 @@ impl Switchboard {
         }
     }
 
-    /// What `peer` has said is not of the protocol of `group`: it loses its link.
+    /// Closes the link of `peer`, which sent a malformed message in `group`.
     pub(super) fn garbled(&self, group: GroupId, peer: PeerId) {
         self.turn().handle(Input::Garbled { group, peer });
     }
 
-    /// `peer`, which may only read, has said in `group` what only writers say: it loses its link.
+    /// Closes the link of `peer`, a read-only member that sent a writer's message in `group`.
     pub(super) fn overstepped(&self, group: GroupId, peer: PeerId) {
         self.turn().handle(Input::Overstepped { group, peer });
     }
 
-    /// Where this node stands in `group` with each peer that it has, or wants, a bond with.
+    /// Returns the state of each established or desired bond in `group`.
     pub(super) fn topology(&self, group: GroupId) -> Vec<BondInfo> {
         self.lock().bonds.topology(group).collect()
     }
 
-    /// What has happened since the start.
+    /// Returns the counters since the node started.
     pub(crate) fn stats(&self) -> Stats {
         self.lock().bonds.stats()
     }
 
-    /// Departs from all groups and closes all links; completes when they have sent what was given
-    /// to them, or had their time.
+    /// Leaves all groups and closes all links. Waits until the links have sent their queued frames
+    /// or timed out.
     pub(crate) async fn close(&self) {
         self.0.receiving.cancel();
         self.turn().handle(Input::Close);
@@ -311,7 +313,7 @@ impl Switchboard {
         });
     }
 
-    /// Takes a link into use.
+    /// Registers a new link with the state machine, and spawns its tasks.
     fn take_link(&self, link: Link<Groups>, side: Side) {
         let peer = link.peer();
         let lease = link.lease();
@@ -322,7 +324,7 @@ impl Switchboard {
         let exporter = match exporter {
             Ok(exporter) => exporter,
             Err(error) => {
-                tracing::debug!(peer = %peer.short(), %error, "a link with a member is lost at once");
+                tracing::debug!(peer = %peer.short(), %error, "bond link lost while opening");
                 if side == Side::Dialer {
                     turn.handle(Input::DialFailed(peer));
                 }
@@ -344,7 +346,7 @@ impl Switchboard {
         ends.start(id, self, &self.0.tasks);
     }
 
-    /// Tells the machine what changes in the catalog.
+    /// Forwards catalog changes to the state machine.
     async fn watch(self, mut watch: CatalogWatch) {
         let mut known = Catalog::default();
         let mut catalog = watch.current();
@@ -355,7 +357,7 @@ impl Switchboard {
             known = catalog;
             catalog = match watch.changed().await {
                 Ok(catalog) => catalog,
-                // Discovery ends after the bonds.
+                // Discovery stops only after the bonds have closed.
                 Err(_) => return,
             };
         }
@@ -376,7 +378,7 @@ impl Switchboard {
         }
     }
 
-    /// Lets happen what is due.
+    /// Runs the state machine's timer.
     async fn keep_time(self) {
         let mut timer = Timer::new(self.0.tasks.runtime().clone());
         loop {
@@ -399,7 +401,7 @@ impl Switchboard {
 
     fn turn(&self) -> Turn<'_> {
         let state = self.lock();
-        // Under the lock, so that the machine's time never goes back.
+        // Read the clock under the lock, so that the state machine's time is monotonic.
         let now = self.0.tasks.runtime().now();
         Turn {
             switchboard: self,
@@ -427,14 +429,15 @@ impl links::User for Switchboard {
     }
 }
 
-/// Steps of the machine at one moment.
+/// A sequence of state machine steps under the lock, at one instant.
 struct Turn<'a> {
     switchboard: &'a Switchboard,
     state: MutexGuard<'a, State>,
     now: Instant,
-    /// The links whose transports have taken a frame at once, one for each.
+    /// One link id for each frame that a transport accepted immediately.
     taken: Vec<LinkId>,
-    /// Answers to members of groups that this node has left, and what gates have decided already.
+    /// The pending inputs: responses of departed members, and gate decisions that are already
+    /// known.
     replies: VecDeque<Input>,
 }
 
@@ -467,7 +470,7 @@ impl Turn<'_> {
         match output {
             Output::Dial(peer) => self.switchboard.dial(peer),
             Output::Judge { group, peer } => {
-                // Where it is undecided, the gate tells later.
+                // If the gate has not decided yet, `watch_tickets` reports the decision later.
                 let gate = self.state.gates.get(&group);
                 if let Some(is_admitted) = gate.and_then(|gate| gate.decision(&peer)) {
                     let is_admitted = Some(is_admitted);
@@ -509,13 +512,13 @@ impl Turn<'_> {
         }
     }
 
-    /// Answers a member of a group that this node has left.
+    /// Responds to a member of a group that this node has left.
     fn answer(&mut self, group: GroupId, peer: PeerId, payload: &[u8]) {
         let mut formers = self.state.formers.iter();
         let Some((_, former)) = formers.find(|(of, _)| *of == group) else {
             return;
         };
-        // A former member answers no message that is longer.
+        // A departed member ignores longer messages.
         if payload.len() > FORMER_HEARS_MAX {
             return;
         }
@@ -532,7 +535,7 @@ impl Turn<'_> {
                     can_wait: false,
                 },
                 Err(error) => {
-                    debug_assert!(false, "our own messages can be encoded: {error}");
+                    debug_assert!(false, "internal messages can be encoded: {error}");
                     return;
                 }
             },
@@ -564,7 +567,7 @@ impl Turn<'_> {
                 }
             }
             Event::Unbonded { group, peer, why } => {
-                tracing::debug!(group = %group.short(), peer = %peer.short(), %why, "no longer bonded");
+                tracing::debug!(group = %group.short(), peer = %peer.short(), %why, "bond ended");
                 if let Some((_, groups)) = self.state.bonded.get_mut(&peer) {
                     groups.remove(&group);
                     if groups.is_empty() {
@@ -576,7 +579,7 @@ impl Turn<'_> {
                 }
             }
             Event::Refused { group, peer, why } => {
-                tracing::debug!(group = %group.short(), peer = %peer.short(), %why, "no bond");
+                tracing::debug!(group = %group.short(), peer = %peer.short(), %why, "bond refused");
                 if let Some(inbox) = self.state.inboxes.get(&group) {
                     inbox.refused(peer, why);
                 }

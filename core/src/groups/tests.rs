@@ -1,4 +1,4 @@
-//! Groups of a node that is alone.
+//! Tests of groups on a single node.
 
 use std::future::{Future, pending, poll_fn};
 use std::pin::pin;
@@ -40,10 +40,10 @@ fn nobody_waits_for_a_worker_that_is_no_more() {
     let mut offline = pin!(group.when().offline());
     assert!(poll(late.as_mut()).is_pending() && poll(strong.as_mut()).is_pending());
     assert!(poll(offline.as_mut()).is_pending());
-    // As where it panics, or its node has gone away without it.
+    // Simulate a worker that panics, or that is dropped with its node.
     drop(runtime.tasks(|name| name == "group"));
     let Poll::Ready(Err(error)) = poll(late) else {
-        panic!("it waits still");
+        panic!("the command is still pending");
     };
     let why = Stopped::ShutDown;
     assert_eq!(
@@ -84,11 +84,11 @@ fn a_join_waits_for_a_pending_leave() {
     runtime.run(again.when().online()).unwrap();
 }
 
-/// Adds up what it is given, and cannot bear 13.
+/// A sum that panics on the command 13.
 #[derive(Default)]
 struct Sum {
     value: u32,
-    /// What is shown of it.
+    /// The last published value.
     shown: Arc<AtomicU32>,
 }
 
@@ -121,7 +121,7 @@ impl StateMachine for Sum {
     }
 }
 
-/// Gives the length of what it is given.
+/// A state machine that returns the length of each command.
 struct Lengths;
 
 impl StateMachine for Lengths {
@@ -150,12 +150,12 @@ fn as_many_of_the_longest_commands_as_fill_the_queue_wait_for_each_other() {
     let network = runtime.node();
     let builder = network.groups().with_key(KEY).with_state_machine(Lengths);
     let group = runtime.run(builder.join()).unwrap();
-    // From then on eight bytes name the type.
+    // After the first command, an 8-byte label identifies the type.
     assert_eq!(
         runtime.run(group.execute(String::new())).map(|it| *it),
         Ok(0)
     );
-    // Its length takes four bytes.
+    // The length prefix takes four bytes.
     let longest = "0".repeat(COMMAND_LEN_MAX - 12);
     let count = BUDGET * COST_UNIT / COMMAND_LEN_MAX;
     let executed = join_all((0..count).map(|_| group.execute(longest.clone())));
@@ -206,20 +206,20 @@ fn who_may_only_read_is_told_so_and_waits_for_a_writer() {
     let many = runtime.run(group.execute_many([(), ()]));
     let is_refused = |result: &Result<_, _>| matches!(result, Err(CommandError::ReadOnly(())));
     assert!(many.len() == 2 && many.iter().all(is_refused));
-    // Nobody else is there, and it creates nothing.
+    // There is no other node, and a reader does not create the group.
     assert!(runtime.run_without("", group.when().online()).is_none());
     assert_eq!(group.status().generation, None);
     let id = group.id();
     runtime.run(group.leave()).unwrap();
 
-    // With the key it is the same group.
+    // Adding the write key does not change the group id.
     let writing = builder().with_write_key(key.clone());
     let writing = writing.with_write_verifier(key.verifier()).join();
     let group = runtime.run(writing).unwrap();
     assert_eq!(group.id(), id);
     runtime.run(group.execute(())).unwrap();
 
-    // Those who do not ask for a proof are in another one, and so are those who ask for another.
+    // A node without a verifier, or with a different one, is in a different group.
     let open = runtime.run(builder().join()).unwrap();
     let other = WriteKey::from_bytes([3; 32]);
     let of_others = runtime.run(builder().with_write_key(other.clone()).join());
@@ -260,7 +260,7 @@ fn a_durable_group_goes_on_when_its_only_voter_has_its_write_key_again() {
     drop(group);
     assert!(runtime.run_without("", pending::<()>()).is_none());
 
-    // It has been the group's only voter, and may not be any more.
+    // The node was the group's only voter, but cannot vote without the write key.
     let reading = builder().with_write_verifier(key.verifier()).join();
     let group = runtime.run(reading).unwrap();
     assert!(runtime.run_without("", group.when().online()).is_none());
@@ -295,7 +295,7 @@ fn of_what_led_to_a_state_that_cannot_be_nothing_is_told() {
     nothing_is_told_of_a_torn_state(Config::default());
 }
 
-/// Notes what is shown of a sum whenever it is woken.
+/// A waker that records the published sum whenever it is woken.
 #[derive(Default)]
 struct Witness {
     shown: Arc<AtomicU32>,
@@ -330,7 +330,7 @@ fn outcome_is_told_after_its_effect_is_shown(config: Config) {
         seen.first().copied()
     };
     let first = runtime.run(poll_fn(|_| seen().map_or(Poll::Pending, Poll::Ready)));
-    assert_eq!(first, 5, "it is told what nobody can see yet");
+    assert_eq!(first, 5, "the result was delivered before the state was published");
     assert_eq!(*runtime.run(executed).unwrap(), 5);
 }
 
@@ -352,7 +352,7 @@ fn generation_is_told_once_it_is_durable(config: Config) {
     assert_eq!(runtime.run_without("store", joined.as_mut()), None);
     assert!(
         group.status().generation.is_some(),
-        "it has created the group"
+        "the node must have created the group"
     );
     runtime.run(joined);
 }
@@ -385,7 +385,7 @@ fn leave_refuses_to_delete_the_last_durable_copy() {
 
 #[allow(
     clippy::needless_pass_by_value,
-    reason = "it stands in a table with others"
+    reason = "the signature must match the other functions in the table"
 )]
 fn restarted_member_is_online_with_all_that_was_acknowledged(config: Config) {
     let runtime = Arc::new(Alone::default());

@@ -1,4 +1,4 @@
-//! What can be seen of a group, and conditions on it.
+//! The status of a group, and conditions that wait for it.
 
 use std::fmt;
 use std::future::Future;
@@ -18,34 +18,35 @@ use super::inbox::Event;
 use super::operation::OperationRefused;
 use crate::task::watched::{Edge, Watched, outcome};
 
-/// Entries of a log that follow each other.
+/// An inclusive range of log indexes.
 pub type IndexRange = RangeInclusive<Index>;
 
-/// Where a node stands in a group at one moment.
+/// A snapshot of a node's status in a group, returned by [`Group::status`](super::Group::status).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupStatus {
-    /// The generation of the group that the node belongs to; `None` while it looks for one.
+    /// The generation that the node belongs to, or `None` while the node is looking for one.
     pub generation: Option<Generation>,
-    /// What the node does.
+    /// The node's Raft role.
     pub role: Role,
-    /// The latest term that it has seen.
+    /// The latest term that the node has seen.
     pub term: Term,
-    /// The leader that it follows, or itself.
+    /// The leader that the node knows, which may be the node itself.
     pub leader: Option<PeerId>,
     /// The voters according to this node's log, in ascending order. While the voters are changing,
     /// these are the previous voters.
     pub voters: Arc<[PeerId]>,
-    /// Where its log ends.
+    /// The position of the last entry in the node's log.
     pub last: Position,
-    /// The lowest index of which its log has the entry. What is below is part of its snapshot.
+    /// The index of the first entry in the node's log. Earlier entries are compacted into the
+    /// snapshot.
     pub first_retained: Index,
-    /// How far it knows the log to be committed.
+    /// The highest log index that the node knows to be committed.
     pub committed: Index,
-    /// How far its state machine has come.
+    /// The index of the last entry that the node has applied.
     pub applied: Index,
-    /// How many commands of clients have been applied in this generation of the group, by all
-    /// members alike.
+    /// The number of client commands applied in this generation. The count is equal on all members
+    /// that have applied the same entries.
     pub commands: u64,
     /// Whether the node knows the leader and has applied all writes that were acknowledged before
     /// it found that leader. A node first becomes online only once it no longer [awaits a
@@ -55,10 +56,11 @@ pub struct GroupStatus {
     /// Commands and queries already work. This usually lasts a few round trips, or up to 5 s if a
     /// voter is unreachable.
     pub awaits_vote: bool,
-    /// How often the node has come from one generation of the group to another since it joined: the
-    /// number of the latest of its [generation changes](super::Group::take_generation_changes).
+    /// The number of [generation changes](super::Group::take_generation_changes) since the node
+    /// joined, which is also the sequence number of the latest change.
     pub generation_changes: u64,
-    /// The release of the rules by which the group applies its log. A new one is in force once all members run a version of Smalti that knows it.
+    /// The version of the rules with which the group applies its log. A new release takes effect
+    /// once all members run a version of Smalti that supports it.
     pub release: u16,
     /// The unreachable peers, if the group [has lost its quorum](super::GroupEvent::QuorumLost).
     pub quorum_lost: Option<Arc<[PeerId]>>,
@@ -66,11 +68,12 @@ pub struct GroupStatus {
     /// [`resolve`](super::Group::resolve). Members of the active generation report it only while
     /// they are connected to a member of the sealed generation.
     pub conflict: Option<Conflict>,
-    /// The leader has said that this node may be stopped now. See [`When::safe_to_stop`].
+    /// Whether the leader has permitted this node to stop. See [`When::safe_to_stop`].
     pub may_stop: bool,
-    /// Why the node can neither join nor create the group, or why its generation is not confirmed.
+    /// The reason why the node can neither join nor create the group, or why its generation is not
+    /// confirmed.
     pub waiting: Option<Waiting>,
-    /// Why the group does nothing any more on this node.
+    /// The reason why the group has stopped on this node, or `None` while it is running.
     pub stopped: Option<Stopped>,
 }
 
@@ -132,7 +135,7 @@ impl GroupStatus {
         }
     }
 
-    /// What is left once the group has stopped.
+    /// Returns the final status of a group that has stopped.
     pub(super) fn after_stop(&self, why: Stopped) -> Self {
         Self {
             role: Role::Stopped,
@@ -148,7 +151,8 @@ impl GroupStatus {
         }
     }
 
-    /// The entries that its log has. Empty where there is none.
+    /// Returns the indexes of the entries in the node's log. The range is empty if the log is
+    /// empty.
     #[must_use]
     pub const fn log(&self) -> IndexRange {
         self.first_retained..=self.last.index
@@ -197,13 +201,14 @@ impl GroupStatus {
         discard.map(drop).ok_or(OperationRefused::NotInConflict)
     }
 
-    /// Whether the node leads.
+    /// Returns whether the node is the leader.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.role == Role::Leader
     }
 
-    /// How far the state of this node has come; `None` before it belongs to the group.
+    /// Returns the version of the node's state, or `None` if the node has not joined a generation
+    /// yet.
     #[must_use]
     pub fn version(&self) -> Option<Version> {
         self.generation.map(|generation| Version {
@@ -225,7 +230,6 @@ impl GroupStatus {
 ///
 /// # Examples
 /// ```
-/// # use smalti_core as smalti;
 /// use smalti::groups::{Group, NoOp, Stopped};
 ///
 /// async fn report_leadership(group: &Group<NoOp>) -> Result<(), Stopped> {
@@ -284,27 +288,47 @@ impl When {
         }
     }
 
-    /// This peer leads.
+    /// Waits until `peer` is the leader.
     pub fn leader_is(&self, peer: PeerId) -> Condition {
         self.condition(Kind::LedBy(peer))
     }
 
-    /// This node leads.
+    /// Waits until this node is the leader.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// group.when().is_leader().await?;
+    /// println!("acquired leadership");
+    /// group.when().is_leader().unmet().await?;
+    /// println!("lost leadership");
+    /// # Ok(()) }
+    /// ```
     pub fn is_leader(&self) -> Condition {
         self.condition(Kind::Leads)
     }
 
-    /// Another node leads.
+    /// Waits until another node is the leader.
     pub fn is_follower(&self) -> Condition {
         self.condition(Kind::Follows)
     }
 
-    /// This node knows the leader and has all that was acknowledged before it heard that leader:
-    /// commands and queries are answered. A majority of the voters has confirmed it.
+    /// Waits until this node is online, which means that it serves commands and queries.
     ///
-    /// It stays true while the node follows the same leader. Where that leader loses its majority
-    /// the node may miss what others acknowledge from then on, until it hears of the next leader;
-    /// a [`Strong`](super::Consistency::Strong) query does not.
+    /// A node is online if it knows a leader that a majority of the voters has confirmed, and has
+    /// applied all writes that were acknowledged before it found that leader.
+    ///
+    /// The node stays online while it follows the same leader. If that leader loses its majority,
+    /// the node may miss newer writes until it learns of the next leader. A
+    /// [`Strong`](super::Consistency::Strong) query never misses them.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// group.when().online().await?;
+    /// println!("caught up to index {}", group.status().applied);
+    /// # Ok(()) }
+    /// ```
     pub fn online(&self) -> Condition {
         self.condition(Kind::Online)
     }
@@ -319,37 +343,69 @@ impl When {
         self.online().unmet()
     }
 
-    /// This node may be stopped now, and the others go on without it. For scripts that restart the nodes of a group one
-    /// after the other: wait for this on the next node, stop it, and start it again.
+    /// Waits until this node can be stopped without making the group unavailable.
     ///
-    /// The leader says so to one node at a time, once all others keep up. The node has 15 s to stop; if it does not, call this
-    /// again. Never true for the only node of a group in memory: what it has would be gone.
+    /// Use this condition for rolling restarts: await it on the next node, stop that node, and
+    /// start it again.
+    ///
+    /// The leader grants permission to one node at a time, once all other nodes have caught up. The
+    /// node then has 15 s to stop. After that, call this method again. The condition is never met
+    /// on the only node of an in-memory group, because the data would be lost.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     network: smalti::Network,
+    /// #     group: smalti::Group,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// group.when().safe_to_stop().await?;
+    /// network.shutdown().await;
+    /// # Ok(()) }
+    /// ```
     pub fn safe_to_stop(&self) -> Condition {
-        // Lost only where the group has stopped.
+        // Sending fails only if the group has stopped.
         let _ = self.events.send(Event::AskToStop);
         self.condition(Kind::SafeToStop)
     }
 
-    /// The group has lost its quorum: [`GroupStatus::quorum_lost`] says who is missing, and
-    /// [`recover`](super::Group::recover) what can be done.
+    /// Waits until the group has lost its quorum.
+    ///
+    /// [`GroupStatus::quorum_lost`] lists the unreachable peers. If they have failed permanently,
+    /// use [`recover`](super::Group::recover).
     pub fn quorum_lost(&self) -> Condition {
         self.condition(Kind::QuorumLost)
     }
 
-    /// The node has come to another generation of the group, once more than until now:
-    /// [`take_generation_changes`](super::Group::take_generation_changes) says how.
+    /// Waits for the next generation change, which follows a recovery or a split brain.
+    ///
+    /// [`take_generation_changes`](super::Group::take_generation_changes) returns the details.
     pub fn generation_changed(&self) -> Condition {
         let now = self.status.get().generation_changes;
         self.condition(Kind::GenerationChanged(now))
     }
 
-    /// All up to `version` is applied on this node. Never true where the node belongs to another
-    /// generation of the group for good.
+    /// Waits until this node has applied all entries up to `version`.
+    ///
+    /// Use this condition to read a write that was executed on another node. The condition is not
+    /// met while the node belongs to a generation other than that of `version`.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     group: smalti::Group,
+    /// #     version: smalti::groups::Version,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// group.when().reaches(version).await?;
+    /// // This query sees the write that returned `version`.
+    /// group.query((), smalti::Consistency::Weak).await?;
+    /// # Ok(()) }
+    /// ```
     pub fn reaches(&self, version: impl Into<Version>) -> Condition {
         self.condition(Kind::Reached(version.into()))
     }
 
-    /// More is committed than now, and applied on this node. [`Committed::reaches`] says how much.
+    /// Waits until this node has applied another committed entry. Use [`Committed::reaches`] to
+    /// wait for a specific index.
     pub fn committed(&self) -> Committed {
         let next = self.status.get().applied.next();
         Committed(self.condition(Kind::Applied(next)))
@@ -373,7 +429,7 @@ enum Kind {
     QuorumLost,
     Applied(Index),
     Reached(Version),
-    /// Oftener than so.
+    /// The number of generation changes exceeds this value.
     GenerationChanged(u64),
 }
 
@@ -396,7 +452,7 @@ impl Kind {
     }
 }
 
-/// Completes when something becomes true of a group, or the group stops. See [`When`].
+/// A future that resolves when a condition on a group is met, or the group stops. See [`When`].
 #[derive(Clone, Debug)]
 #[must_use = "a condition does nothing unless it is awaited"]
 pub struct Condition {
@@ -406,13 +462,13 @@ pub struct Condition {
 }
 
 impl Condition {
-    /// The contrary.
+    /// Returns the negated condition.
     pub const fn unmet(mut self) -> Self {
         self.negated = !self.negated;
         self
     }
 
-    /// Whether it is true now.
+    /// Returns whether the condition is met now.
     #[must_use]
     pub fn is_condition_met(&self) -> bool {
         self.kind.is_met(&self.edge.get()) != self.negated
@@ -489,13 +545,14 @@ impl Future for LeaderCondition {
     }
 }
 
-/// Completes when the state of this node has come further, or the group stops. See [`When::committed`].
+/// A future that resolves when this node applies another entry, or the group stops. See
+/// [`When::committed`].
 #[derive(Clone, Debug)]
 #[must_use = "a condition does nothing unless it is awaited"]
 pub struct Committed(Condition);
 
 impl Committed {
-    /// All up to `index` is committed, and applied on this node.
+    /// Waits until all entries up to `index` are committed and applied on this node.
     pub fn reaches(self, index: impl Into<Index>) -> Condition {
         Condition {
             kind: Kind::Applied(index.into()),
@@ -512,32 +569,43 @@ impl Future for Committed {
     }
 }
 
-/// The bonds of a group on this node at one moment, by peer.
+/// A snapshot of this node's bonds in a group, ordered by peer.
+///
+/// A bond is an authenticated connection between two members of a group.
+///
+/// # Examples
+/// ```no_run
+/// # fn example(group: smalti::Group) {
+/// for peer in group.bonds().bonded() {
+///     println!("connected to {}", peer.short());
+/// }
+/// # }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bonds(pub(super) Vec<Bond>);
 
-/// Where this node stands with one peer in one group.
+/// The state of this node's bond with one peer in one group.
 pub type Bond = BondInfo;
 
 impl Bonds {
-    /// All, also those that are not up.
+    /// Returns all bonds, including those that are not established.
     pub fn iter(&self) -> impl Iterator<Item = &Bond> {
         self.0.iter()
     }
 
-    /// The peers with whom a bond is up.
+    /// Returns the peers with an established bond.
     pub fn bonded(&self) -> impl Iterator<Item = PeerId> + '_ {
         let up = self.iter().filter(|bond| is_up(bond));
         up.map(|bond| bond.peer)
     }
 
-    /// How many are up.
+    /// Returns the number of established bonds.
     #[must_use]
     pub fn len(&self) -> usize {
         self.bonded().count()
     }
 
-    /// Whether none is up.
+    /// Returns whether no bond is established.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0

@@ -1,4 +1,4 @@
-//! Runs a group's machine on a node.
+//! The task that runs a group's consensus state machine on a node.
 
 mod backups;
 mod observed;
@@ -47,14 +47,14 @@ use crate::task::watched::Watched;
 use crate::task::{Tasks, warn_limited};
 use crate::tickets::Gate;
 
-/// Events taken before the machine's outputs are: what they have in common, an append to each
-/// member and a write, is then made once.
+/// The maximum number of events that are handled before the outputs are drained. The events of one
+/// turn share one append message per member and one disk write.
 const EVENTS_PER_TURN_MAX: usize = 1_024;
 
-/// The memory in which messages are encoded, each time it is used up.
+/// The size of each allocation of the buffer for encoding messages, in bytes.
 const ENCODE_BUFFER_LEN: usize = 64 << 10;
 
-/// What a worker is made of.
+/// The resources of a worker.
 pub(super) struct Parts {
     pub(super) group: GroupId,
     pub(super) name: Arc<str>,
@@ -64,7 +64,7 @@ pub(super) struct Parts {
     pub(super) events: mpsc::UnboundedReceiver<Event>,
     pub(super) queued: Arc<MessageBytes>,
     pub(super) switchboard: Switchboard,
-    /// Says whose messages count, where the group asks for tickets.
+    /// Authorizes the senders of messages, if the group requires tickets.
     pub(super) gate: Option<Gate>,
     pub(super) creation: Creation,
     pub(super) store: Option<GroupStore>,
@@ -80,16 +80,16 @@ pub(super) struct Parts {
     pub(super) shutdown: CancellationToken,
     pub(super) departure_window: Duration,
     pub(super) command_timeout: Duration,
-    /// The node's incarnation in the group once it has left for good.
+    /// The node's incarnation in the group after it has left permanently.
     pub(super) after_leaving: Incarnation,
 }
 
-/// The remains of a group that has ended on this node.
+/// The cleanup work for a group that has ended on this node.
 pub(super) struct Ended {
-    /// The store that it has written to, where the node has left for good.
+    /// The store to delete, if the node has left permanently.
     pub(super) to_forget: Option<GroupStore>,
-    /// Answers the other members from then on, where the node never comes back as the member that it was: not before all is
-    /// forgotten that it has written.
+    /// The responder for the other members, if the node never returns as the same member. It must
+    /// not be used until the store is deleted.
     pub(super) former: Option<Former>,
 }
 
@@ -97,12 +97,11 @@ pub(super) struct Ended {
 pub(super) struct Worker {
     parts: Parts,
     calls: Calls,
-    /// Each with the time at which it was asked.
+    /// The pending strong reads, each with its start time.
     reads: BTreeMap<ReadId, (Instant, Query)>,
     reads_asked: u64,
-    /// Those that are content with the state as it is, once the turn is over: until then the
-    /// machine may have gone over to another generation of the group, and its state be that of the
-    /// one before.
+    /// The weak reads, which run at the end of the turn. During a turn, consensus may have switched
+    /// to another generation while the state still belongs to the previous one.
     weak_reads: Vec<Query>,
     outgoing: Vec<Outgoing>,
     buffer: BytesMut,
@@ -177,7 +176,7 @@ impl Worker {
                 _ = timer.until(deadline) => self.due(),
                 result = parts.backups.finished() => self.backed_up(result),
                 taken = parts.events.recv_many(&mut batch, EVENTS_PER_TURN_MAX) => {
-                    // The handles' and the bonds' senders are gone only after `closing` was
+                    // The senders of the handles and the bonds are dropped only after `closing` is
                     // cancelled.
                     if taken == 0 {
                         return self.end(Stopped::Left);
@@ -214,14 +213,14 @@ impl Worker {
         self.parts.machine.handle_timeout(now);
         for call in self.calls.due(now) {
             self.parts.machine.handle(now, Input::GiveUp(call));
-            // It may have been sent: the group decides whether it was too late.
+            // The command may have been sent, so only the group can decide that it timed out.
             if mutant!(self.config(), TimedOutUndecided) {
                 self.calls.ended(call, Outcome::GivenUp);
             }
         }
     }
 
-    // ---- What happens ----
+    // ---- Inputs ----
 
     fn handle(&mut self, now: Instant, event: Event) {
         let input = match event {
@@ -374,7 +373,7 @@ impl Worker {
         })
     }
 
-    /// Has the state answer a query. Where it cannot, the group stops at the end of the turn.
+    /// Runs a query on the state. If the query panics, the group stops at the end of the turn.
     fn read(&self, query: Query, version: Option<Version>) {
         query(Ok((self.parts.machine.state(), version)));
     }
@@ -398,9 +397,9 @@ impl Worker {
         self.parts.machine.handle(now, Input::ShutDownBy(deadline));
     }
 
-    // ---- What is wanted ----
+    // ---- Outputs ----
 
-    /// Carries out what the machine wants, and shows where it stands.
+    /// Executes the state machine's outputs, and publishes the status.
     fn end_turn(&mut self) {
         self.carry_out_all();
         while self.validate_state() {
@@ -451,8 +450,8 @@ impl Worker {
             self.log.status(&self.shown, &status);
             self.report_status(&status);
             if status.quorum_lost != self.shown.quorum_lost {
-                // They may have left the group for good, which each of them can say, or be named in the
-                // catalog as members no longer for another reason.
+                // Contact the missing voters even if the catalog no longer lists them as members.
+                // They may have left permanently, which they can confirm.
                 let sought = self.parts.machine.status().sought.clone();
                 self.parts.switchboard.seek(self.parts.group, sought);
             }
@@ -465,7 +464,7 @@ impl Worker {
 
     fn carry_out_all(&mut self) {
         while let Some(output) = self.parts.machine.poll_output() {
-            // What a torn state has led to must not get out: neither onto the disk nor to another
+            // Outputs derived from an inconsistent state must reach neither the disk nor another
             // member.
             let state = self.parts.machine.state();
             if state.failed().is_some() && !mutant!(self.config(), TornStateTold) {
@@ -478,7 +477,7 @@ impl Worker {
             ) {
                 state.validate();
             }
-            // A caller that is told of an outcome finds it in the state.
+            // A caller that receives an outcome must find its effect in the published state.
             if !mutant!(self.config(), OutcomeBeforeEffect) {
                 state.publish(self.version());
             }
@@ -513,7 +512,7 @@ impl Worker {
             }
             Output::Claim(claim) => self.claim(claim),
             Output::Event(event) => self.event(event),
-            // What else it has said already is not looked at.
+            // Removing the bond also discards the peer's queued messages.
             Output::Overstepped(peer) => {
                 if self.bonded.remove(&peer) {
                     warn_limited!(
@@ -544,7 +543,7 @@ impl Worker {
         };
         self.written = id;
         store.write(id, write);
-        // A crash takes back what the store has not made durable yet.
+        // A crash loses the writes that the store has not made durable yet.
         if mutant!(self.config(), WriteTakenForDurable) {
             let now = self.now();
             self.parts.machine.handle(now, Input::Persisted(id));
@@ -570,10 +569,10 @@ impl Worker {
         }
     }
 
-    /// What a caller is told: just that, but for deliberate bugs.
+    /// Returns the outcome to report to the caller, which only a mutant changes.
     fn as_told(&self, outcome: Outcome) -> Outcome {
         match outcome {
-            // A caller that is told that it was rejected may send it again.
+            // A caller may retry a rejected command, which could then be applied twice.
             Outcome::Unknown if mutant!(self.config(), UnknownRejected) => {
                 Outcome::Rejected(Rejection::Stopped)
             }
@@ -586,7 +585,7 @@ impl Worker {
             self.buffer.reserve(ENCODE_BUFFER_LEN);
         }
         if let Err(error) = wire::encode_into(envelope, &mut self.buffer) {
-            debug_assert!(false, "our own messages can be encoded: {error}");
+            debug_assert!(false, "internal messages can be encoded: {error}");
             self.buffer.clear();
             return;
         }
@@ -641,11 +640,11 @@ impl Worker {
     }
 
     fn notice(&self, notice: GroupEvent) {
-        // Fails only where nobody listens.
+        // Fails only if there is no subscriber.
         let _ = self.parts.notices.send(notice);
     }
 
-    // ---- The end ----
+    // ---- Shutdown ----
 
     fn end(&mut self, why: Stopped) -> Ended {
         self.has_ended = true;
@@ -665,14 +664,15 @@ impl Worker {
         }
         self.publish_events();
         self.parts.switchboard.leave(self.parts.group);
-        // First, so that whoever is turned away from here on finds out why.
+        // Publish the status first, so that callers that are rejected from now on can read the
+        // reason.
         self.parts.status.set(self.shown.after_stop(why.clone()));
         self.parts.status.end(why.clone());
         self.parts.budget.close();
         self.parts.events.close();
         while let Ok(event) = self.parts.events.try_recv() {
             match event {
-                // Never came to the machine.
+                // These commands never reached the state machine.
                 Event::Execute {
                     commands, reply, ..
                 } => {
@@ -700,9 +700,10 @@ impl Worker {
 }
 
 impl Drop for Worker {
-    /// A worker may end before its time: its task is cancelled when the node shuts down and the
-    /// departure takes too long, or it has panicked. A caller that waits for it must not wait for ever,
-    /// and the members must not take it for one that is there: the node may join the group again.
+    /// Cleans up after a worker that ends early, because it panicked or because its task was
+    /// cancelled during a shutdown whose departure took too long. Pending callers must not wait
+    /// forever, and the other members must not consider the worker alive. The node may join the
+    /// group again.
     fn drop(&mut self) {
         if self.has_ended {
             return;
@@ -710,14 +711,14 @@ impl Drop for Worker {
         // The store's task may have been cancelled too, so submitted writes may never complete.
         self.written = WriteId::default();
         self.end(if std::thread::panicking() {
-            Stopped::Panicked("in the code that runs it".to_owned())
+            Stopped::Panicked("the group's worker panicked".to_owned())
         } else {
             Stopped::ShutDown
         });
     }
 }
 
-/// Completes with `future`, where that still matters.
+/// Awaits `future` if `matters` is `true`, and otherwise never completes.
 async fn only_if(matters: bool, future: impl Future<Output = ()>) {
     if matters {
         future.await;

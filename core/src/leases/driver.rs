@@ -43,7 +43,7 @@ impl LeaseTasks {
         self.tasks.ended().await;
     }
 
-    /// Starts the task for `table`. The task ends when the port is dropped.
+    /// Starts the task for `table`. The task ends when the returned handle is dropped.
     pub(super) fn start<K: Key, V: Value>(
         &self,
         table: Writer<TypedLeases<K, V>>,

@@ -24,6 +24,18 @@ const TTL_MIN: Duration = Duration::from_millis(100);
 ///
 /// Clones share their state. The node leaves the underlying group when the last clone and the last
 /// lease have been dropped. The leases can then be opened again immediately.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::leases::Leases;
+///
+/// let locks: Leases<String> = Leases::open(&network, "shop.locks").await?;
+/// let lease = locks.lock("report".to_owned()).await?;
+/// println!("holding the lock with fencing token {}", lease.token());
+/// lease.release().await;
+/// # Ok(()) }
+/// ```
 #[doc(alias("lock", "mutex", "election"))]
 #[derive(Clone)]
 pub struct Leases<K: Key, V: Value = ()> {
@@ -32,6 +44,15 @@ pub struct Leases<K: Key, V: Value = ()> {
 }
 
 /// The settings of one node for a set of leases.
+///
+/// # Examples
+/// ```
+/// use std::time::Duration;
+///
+/// use smalti::leases::LeaseConfig;
+///
+/// let config = LeaseConfig::default().with_time_to_live(Duration::from_secs(30));
+/// ```
 #[derive(Clone, Debug)]
 pub struct LeaseConfig {
     time_to_live: Duration,
@@ -53,7 +74,8 @@ impl LeaseConfig {
     /// Sets the time for which this node's leases remain valid without a renewal.
     ///
     /// A node renews its leases three times per TTL, so the TTL should exceed the duration of a
-    /// leader election. Nodes may use different values. The default is 10 s, and the minimum 100 ms.
+    /// leader election. Nodes may use different values. The default is 10 s, and the minimum 100
+    /// ms.
     #[must_use]
     pub fn with_time_to_live(mut self, time_to_live: Duration) -> Self {
         self.time_to_live = time_to_live.max(TTL_MIN);
@@ -64,7 +86,8 @@ impl LeaseConfig {
     ///
     /// If all nodes have lost their state, tokens restart at the wall clock in microseconds. They
     /// can then be lower than before if a clock was ahead or has been set back. In that case, pass
-    /// a value above the highest token that the fenced storage system has seen. The maximum is 2^63.
+    /// a value above the highest token that the fenced storage system has seen. The maximum is
+    /// 2^63.
     #[must_use]
     pub const fn with_min_token(mut self, token: u64) -> Self {
         self.min_token = token;
@@ -74,6 +97,16 @@ impl LeaseConfig {
     /// Sets the configuration of the underlying group, which is in memory by default.
     ///
     /// With `Storage::Durable`, leases and tokens survive a simultaneous restart of all nodes.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::collections::CollectionConfig;
+    /// use smalti::groups::Storage;
+    /// use smalti::leases::LeaseConfig;
+    ///
+    /// let durable = CollectionConfig::default().with_storage(Storage::Durable);
+    /// let config = LeaseConfig::default().with_collection_config(durable);
+    /// ```
     #[must_use]
     pub fn with_collection_config(mut self, config: CollectionConfig) -> Self {
         self.collection = config;
@@ -112,6 +145,15 @@ impl<K: Key, V: Value> Leases<K, V> {
     ///
     /// # Cancel safety
     /// If the future is dropped, the leases are closed and can be opened again immediately.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::leases::Leases;
+    ///
+    /// let shards: Leases<u32, String> = Leases::open(&network, "shards").await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn open(network: &Network, id: impl Into<StoreId>) -> Result<Self, OpenError> {
         Self::open_with_config(network, id, LeaseConfig::default()).await
     }
@@ -123,6 +165,18 @@ impl<K: Key, V: Value> Leases<K, V> {
     ///
     /// # Cancel safety
     /// If the future is dropped, the leases are closed and can be opened again immediately.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// use std::time::Duration;
+    ///
+    /// use smalti::leases::{LeaseConfig, Leases};
+    ///
+    /// let config = LeaseConfig::default().with_time_to_live(Duration::from_secs(30));
+    /// let locks: Leases<String> = Leases::open_with_config(&network, "locks", config).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn open_with_config(
         network: &Network,
         id: impl Into<StoreId>,
@@ -144,9 +198,9 @@ impl<K: Key, V: Value> Leases<K, V> {
 
     /// Acquires `key`, and publishes `value` for as long as the lease is held.
     ///
-    /// If the key is held, the request waits in a FIFO queue without a time limit. A waiter moves to
-    /// the end of the queue only if its node has been unreachable for longer than the TTL. Locks are
-    /// not reentrant, so a second request of the same node also waits.
+    /// If the key is held, the request waits in a FIFO queue without a time limit. A waiter moves
+    /// to the end of the queue only if its node has been unreachable for longer than the TTL. Locks
+    /// are not reentrant, so a second request of the same node also waits.
     ///
     /// # Errors
     /// Fails if the request is not committed within the command timeout, if the key or the value
@@ -154,6 +208,16 @@ impl<K: Key, V: Value> Leases<K, V> {
     ///
     /// # Cancel safety
     /// If the future is dropped, the request leaves the queue.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::leases::Leases;
+    /// # async fn example(shards: Leases<u32, String>) -> Result<(), Box<dyn std::error::Error>> {
+    /// let lease = shards.acquire(7, "10.0.0.5:8080".to_owned()).await?;
+    /// // Serve shard 7 until the lease is lost.
+    /// lease.lost().await;
+    /// # Ok(()) }
+    /// ```
     pub async fn acquire(&self, key: K, value: V) -> Result<Lease<K>, LeaseError> {
         let lease = self.request(key, value, true).await?;
         lease.ok_or_else(|| LeaseError::Refused("the group has denied the request".to_owned()))
@@ -166,6 +230,17 @@ impl<K: Key, V: Value> Leases<K, V> {
     ///
     /// # Cancel safety
     /// If the future is dropped, the key is released.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::leases::Leases;
+    /// # async fn example(shards: Leases<u32, String>) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut owned = Vec::new();
+    /// for shard in 0..16 {
+    ///     owned.extend(shards.try_acquire(shard, "10.0.0.5:8080".to_owned()).await?);
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn try_acquire(&self, key: K, value: V) -> Result<Option<Lease<K>>, LeaseError> {
         self.request(key, value, false).await
     }
@@ -187,6 +262,16 @@ impl<K: Key, V: Value> Leases<K, V> {
     /// Returns the value of the holder of `key`, or `None` if the key is free.
     ///
     /// This method reads the local replica, which can be stale.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::leases::Leases;
+    /// # async fn example(shards: Leases<u32, String>) -> Result<(), Box<dyn std::error::Error>> {
+    /// if let Some(address) = shards.get(&7) {
+    ///     println!("shard 7 is served at {address}");
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<V>
     where
@@ -198,6 +283,16 @@ impl<K: Key, V: Value> Leases<K, V> {
     }
 
     /// Returns the held keys of the local replica in ascending order, with their values.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::leases::Leases;
+    /// # async fn example(shards: Leases<u32, String>) -> Result<(), Box<dyn std::error::Error>> {
+    /// for (shard, address) in shards.iter() {
+    ///     println!("{shard}: {address}");
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub fn iter(&self) -> impl Iterator<Item = (K, V)> + use<K, V> {
         let entries = self.table.view().table().clone().into_entries();
         entries.map(|(key, value)| (key.into_owned(), value.into_owned()))
@@ -207,6 +302,20 @@ impl<K: Key, V: Value> Leases<K, V> {
     ///
     /// # Errors
     /// Returns [`Stopped`] if the underlying group has stopped on this node.
+    ///
+    /// # Cancel safety
+    /// The returned future is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::leases::Leases;
+    /// # async fn example(shards: Leases<u32, String>) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut updated = std::pin::pin!(shards.updated());
+    /// while shards.get(&7).is_none() {
+    ///     updated.as_mut().await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub fn updated(&self) -> impl Future<Output = Result<(), Stopped>> + Clone + use<K, V> {
         self.table.when().updated()
     }
@@ -230,6 +339,19 @@ impl<K: Key> Leases<K> {
     ///
     /// # Errors
     /// Fails like [`acquire`](Self::acquire).
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the request leaves the queue.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::leases::Leases;
+    /// # async fn example(locks: Leases<String>) -> Result<(), Box<dyn std::error::Error>> {
+    /// let lease = locks.lock("report".to_owned()).await?;
+    /// // Write the report, passing `lease.token()` to the storage system.
+    /// lease.release().await;
+    /// # Ok(()) }
+    /// ```
     pub async fn lock(&self, key: K) -> Result<Lease<K>, LeaseError> {
         self.acquire(key, ()).await
     }
@@ -238,6 +360,20 @@ impl<K: Key> Leases<K> {
     ///
     /// # Errors
     /// Fails like [`acquire`](Self::acquire).
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the key is released.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::leases::Leases;
+    /// # async fn example(locks: Leases<String>) -> Result<(), Box<dyn std::error::Error>> {
+    /// match locks.try_lock("report".to_owned()).await? {
+    ///     Some(lease) => println!("acquired with token {}", lease.token()),
+    ///     None => println!("the lock is already held"),
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn try_lock(&self, key: K) -> Result<Option<Lease<K>>, LeaseError> {
         self.try_acquire(key, ()).await
     }

@@ -8,6 +8,18 @@ use crate::watch;
 /// A key that this node holds. Dropping the lease releases the key in the background.
 ///
 /// If the node shuts down, the lease is [lost](Self::lost) and the key is then released.
+///
+/// # Examples
+/// ```no_run
+/// # use smalti::leases::Leases;
+/// # async fn example(locks: Leases<String>) -> Result<(), Box<dyn std::error::Error>> {
+/// # async fn write_next_page(token: u64) {}
+/// let lease = locks.lock("report".to_owned()).await?;
+/// while lease.is_held() {
+///     write_next_page(lease.token()).await;
+/// }
+/// # Ok(()) }
+/// ```
 #[must_use = "the key is released when the lease is dropped"]
 pub struct Lease<K> {
     key: K,
@@ -32,6 +44,16 @@ impl<K> Lease<K> {
     }
 
     /// Returns the fencing token, which is higher than that of every earlier holder of the key.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::leases::Lease;
+    /// # async fn example(lease: Lease<String>) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn store(row: &str, token: u64) {}
+    /// // The storage system must reject tokens lower than the highest that it has seen.
+    /// store("total=310", lease.token()).await;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub const fn token(&self) -> u64 {
         self.token
@@ -42,6 +64,17 @@ impl<K> Lease<K> {
     /// This method checks both the monotonic clock and the wall clock, so it is correct after the
     /// machine has been suspended. A lease can therefore be lost if the wall clock jumps forward by
     /// more than two thirds of the TTL.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::leases::Lease;
+    /// # async fn example(lease: Lease<String>) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn run_next_job() {}
+    /// while lease.is_held() {
+    ///     run_next_job().await;
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn is_held(&self) -> bool {
         *self.state.borrow() == State::Held && self.claim.is_session_valid()
@@ -51,6 +84,18 @@ impl<K> Lease<K> {
     ///
     /// # Cancel safety
     /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::leases::Lease;
+    /// # async fn example(lease: Lease<String>) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn lead() {}
+    /// tokio::select! {
+    ///     () = lead() => {}
+    ///     () = lease.lost() => println!("lost leadership"),
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn lost(&self) {
         // An error means that the node has stopped, so the lease is lost too.
         let _ = self
@@ -67,6 +112,16 @@ impl<K> Lease<K> {
     ///
     /// # Cancel safety
     /// The key is released even if the future is dropped.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::leases::Lease;
+    /// # async fn example(lease: Lease<String>) -> Result<(), Box<dyn std::error::Error>> {
+    /// if !lease.release().await {
+    ///     println!("the lease was lost before the work finished");
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn release(self) -> bool {
         let was_held = self.is_held();
         let Self {

@@ -2,12 +2,11 @@
 //!
 //! A node that acquires a key of a set of [`Leases`] holds a [`Lease`], which is renewed in the
 //! background. If the node crashes or is partitioned, the key passes to the next waiter after 1.25
-//! times the [TTL](LeaseConfig::with_time_to_live). Leases are stored in a Raft group, so a majority
-//! of its voters must be available. Open the leases on at least three nodes.
+//! times the [TTL](LeaseConfig::with_time_to_live). Leases are stored in a Raft group, so a
+//! majority of its voters must be available. Open the leases on at least three nodes.
 //!
 //! # Examples
 //! ```
-//! # use smalti_core as smalti;
 //! use smalti::Network;
 //! use smalti::leases::Leases;
 //!
@@ -33,8 +32,8 @@
 //!   write and let the storage system reject lower ones.
 //!
 //! Restoring a backup into a running group changes no holder and never lowers a token. If all state
-//! has been lost, new tokens start at the wall clock in microseconds, or at the
-//! [configured minimum](LeaseConfig::with_min_token).
+//! has been lost, new tokens start at the wall clock in microseconds, or at the [configured
+//! minimum](LeaseConfig::with_min_token).
 
 mod driver;
 mod handle;

@@ -1,4 +1,4 @@
-//! Tests that need no other node. `smalti-sim` tests who holds what while nodes crash and are cut off.
+//! Single-node tests. The simulation tests check mutual exclusion under crashes and partitions.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ fn a_key_is_held_by_one_and_free_again_once_it_is_released() {
     assert!(runtime.run(locks.try_lock(1)).unwrap().is_none());
     let other = runtime.run(locks.try_lock(2)).unwrap().unwrap();
     assert_eq!(locks.iter().count(), 2);
-    // It is renewed meanwhile.
+    // Renewals keep the lease alive for longer than its TTL.
     let lost = runtime.run(network.clock().timeout(4 * TIME_TO_LIVE, first.lost()));
     assert!(lost.is_none() && first.is_held());
     let token = first.token();

@@ -1,4 +1,4 @@
-//! What is counted of functions.
+//! Metrics of functions.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,12 +9,12 @@ use smalti_base::time::Duration;
 use super::table::{Meter, Meters};
 use super::{Histogram, HistogramSnapshot};
 
-/// Where a function runs.
+/// The role of this node in the calls of a function.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FunctionRole {
-    /// The node serves it.
+    /// The node handles the calls.
     Handler,
-    /// The node calls it on others.
+    /// The node makes the calls.
     Caller,
 }
 
@@ -23,19 +23,20 @@ pub enum FunctionRole {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct FunctionMetrics {
-    /// The function.
+    /// The id of the function.
     pub function: FunctionId,
-    /// The name that the application has given it, or the short form of its id.
+    /// The name of the function, or its short id if the name is unknown.
     pub name: Arc<str>,
-    /// Whether these are calls that the node has served, or has made.
+    /// Whether the metrics describe calls that this node handled or calls that it made.
     pub served: FunctionRole,
-    /// How long calls took until their first reply: from their request where they are served, and with all attempts where they are made.
+    /// The latency until the first reply. A handler measures from the arrival of the request. A
+    /// caller includes all attempts.
     pub calls: HistogramSnapshot,
-    /// Calls that were refused, or to which there was no reply.
+    /// The number of calls that were rejected or received no reply.
     pub refused: u64,
 }
 
-/// What a node counts of one function.
+/// The counters of one function.
 #[derive(Debug, Default)]
 pub(crate) struct FunctionCounters {
     calls: Histogram,

@@ -4,7 +4,7 @@ use smalti_base::time::Instant;
 
 use super::Histogram;
 
-/// What a node measures in a group.
+/// The latency histograms of one group on this node.
 #[derive(Debug, Default)]
 pub(crate) struct GroupMeter {
     pub(crate) commands: Histogram,
@@ -12,19 +12,19 @@ pub(crate) struct GroupMeter {
     pub(crate) elections: Histogram,
 }
 
-/// Measures how long a node knows of no leader of a group.
+/// Measures the periods during which this node knows no leader of a group.
 #[derive(Debug, Default)]
 pub(crate) enum Leader {
-    /// It has not known of any yet.
+    /// No leader has been known yet.
     #[default]
     Never,
     Known,
-    /// It has known of none since then.
+    /// No leader has been known since this instant.
     Lost(Instant),
 }
 
 impl Leader {
-    /// Takes note of whether the node knows of a leader now.
+    /// Records whether a leader is currently known.
     pub(crate) fn update(&mut self, now: Instant, is_known: bool, meter: &GroupMeter) {
         match (&self, is_known) {
             (Self::Known, false) => *self = Self::Lost(now),

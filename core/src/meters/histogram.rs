@@ -1,33 +1,48 @@
-//! Durations, counted by how long they are.
+//! Latency histograms with fixed buckets.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use smalti_base::time::Duration;
 
-/// The upper ends of the buckets, in microseconds. What is longer than the last is in a bucket of its own.
+/// The inclusive upper bounds of the buckets in microseconds. An additional bucket counts longer
+/// durations.
 const ENDS: [u64; 16] = [
     50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000,
     1_000_000, 2_500_000, 10_000_000,
 ];
 
-/// Counts durations. To record one takes two additions, and neither a lock nor an allocation.
+/// A histogram of durations. Recording requires two atomic additions, and no lock or allocation.
 #[derive(Debug, Default)]
 pub(crate) struct Histogram {
     counts: [AtomicU64; ENDS.len() + 1],
     nanos: AtomicU64,
 }
 
-/// How many durations were recorded, by how long they were.
+/// A snapshot of a latency histogram.
+///
+/// The buckets have fixed upper bounds from 50 µs to 10 s.
+///
+/// # Examples
+/// ```no_run
+/// # fn example(network: smalti::Network) {
+/// for function in network.metrics().read().functions {
+///     println!("{}: {} calls", function.name, function.calls.count());
+///     for (bound, count) in function.calls.buckets() {
+///         println!("  up to {bound:?}: {count}");
+///     }
+/// }
+/// # }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HistogramSnapshot {
-    /// All of them together.
+    /// The sum of all recorded durations.
     pub sum: Duration,
     counts: [u64; ENDS.len() + 1],
 }
 
 impl Histogram {
-    /// Records `times` times that something took so long.
+    /// Records `times` observations of the duration `took`.
     pub(crate) fn record(&self, took: Duration, times: u64) {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         let bucket = ENDS.partition_point(|end| *end < micros);
@@ -37,7 +52,7 @@ impl Histogram {
             .fetch_add(nanos.saturating_mul(times), Ordering::Relaxed);
     }
 
-    /// All durations that were recorded until now.
+    /// Returns a snapshot of all observations so far.
     pub(crate) fn read(&self) -> HistogramSnapshot {
         HistogramSnapshot {
             sum: Duration::from_nanos(self.nanos.load(Ordering::Relaxed)),
@@ -47,14 +62,15 @@ impl Histogram {
 }
 
 impl HistogramSnapshot {
-    /// How many there are.
+    /// Returns the number of recorded durations.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()
     }
 
-    /// The buckets by ascending length: the longest duration that each takes in, and how many are in it and in none before. The last takes in all that is
-    /// longer, and has no end.
+    /// Returns the inclusive upper bound and the count of each bucket, in ascending order.
+    ///
+    /// The counts are not cumulative. The last bucket has no upper bound.
     pub fn buckets(&self) -> impl Iterator<Item = (Option<Duration>, u64)> {
         let ends = ENDS.iter().map(|end| Some(Duration::from_micros(*end)));
         ends.chain([None]).zip(self.counts)

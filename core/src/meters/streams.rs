@@ -1,4 +1,4 @@
-//! What is counted of streams.
+//! Metrics of streams.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,12 +9,12 @@ use smalti_base::time::Duration;
 use super::table::{Meter, Meters};
 use super::{Histogram, HistogramSnapshot};
 
-/// Which way messages go.
+/// The direction of a stream's messages, relative to this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Direction {
-    /// The node sends them to consumers.
+    /// The node sends the messages to consumers.
     Produced,
-    /// The node has them from producers.
+    /// The node receives the messages from producers.
     Consumed,
 }
 
@@ -23,36 +23,39 @@ pub enum Direction {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct StreamMetrics {
-    /// The stream.
+    /// The id of the stream.
     pub stream: StreamId,
-    /// The name that the application has given it, or that of its messages' type, or the short form of its id.
+    /// The name of the stream. If it has no name, this is the name of its message type or its short
+    /// id.
     pub name: Arc<str>,
     /// Whether the node produced these messages, or consumed them.
     pub direction: Direction,
-    /// Messages, each counted once for each consumer.
+    /// The number of messages. A message is counted once per consumer.
     pub messages: u64,
-    /// Their bytes, encoded, with what surrounds them.
+    /// The encoded size of the messages in bytes, including framing.
     pub bytes: u64,
-    /// Messages that consumers of this node have missed, as far as they can be counted.
+    /// The number of messages that this node's consumers are known to have missed.
     pub missed: u64,
-    /// What the node's producer keeps of what it has sent; `None` where it keeps nothing, or the node has no producer of the stream now.
+    /// The size of the producer's history, or `None` if this node currently has no producer with a
+    /// history for the stream.
     pub retained: Option<Retained>,
-    /// How old messages were when they came, by the clocks of the two nodes. Nothing is recorded where the messages are produced, nor
-    /// where the clocks say that they come from the future.
+    /// The end-to-end latency of consumed messages, according to the wall clocks of both nodes.
+    ///
+    /// Nothing is recorded for produced messages, or if clock skew makes the latency negative.
     pub delays: HistogramSnapshot,
 }
 
-/// The history of a producer.
+/// The size of a producer's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Retained {
-    /// The messages that late consumers can have.
+    /// The number of messages that are available for replay.
     pub messages: u64,
-    /// What they take in memory or on disk, in bytes.
+    /// The size of the messages in memory or on disk, in bytes.
     pub bytes: u64,
 }
 
-/// What a node counts of one stream.
+/// The counters of one stream.
 #[derive(Debug, Default)]
 pub(crate) struct StreamCounters {
     messages: AtomicU64,

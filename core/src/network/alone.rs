@@ -1,5 +1,5 @@
-//! The runtime of a node that is alone in the world, for tests of what concerns it alone: its tasks go on when a test wants it,
-//! time passes meanwhile, and its store is in memory.
+//! A manually stepped runtime for unit tests of a single node. It has no network, simulated time
+//! and an in-memory store.
 
 use std::future::Future;
 use std::io;
@@ -23,40 +23,40 @@ use crate::runtime::{
     EndpointConfig, Entropy, OpenStore, Spawner, Stores, Transport,
 };
 
-/// Time passes in such steps.
+/// The simulated time per step.
 const STEP: Duration = Duration::from_millis(50);
 
 type Task = (&'static str, BoxFuture<'static, ()>);
 
-/// See the module.
+/// A runtime whose tasks run only while a test steps it.
 #[derive(Default)]
 pub(crate) struct Alone {
     tasks: Mutex<Vec<Task>>,
-    /// Nanoseconds.
+    /// The simulated time, in nanoseconds.
     now: Arc<AtomicU64>,
     seeds: AtomicU64,
 }
 
-/// Polls a future that nobody wakes.
+/// Polls a future once with a no-op waker.
 pub(crate) fn poll<F: Future + ?Sized>(future: Pin<&mut F>) -> Poll<F::Output> {
     future.poll(&mut Context::from_waker(Waker::noop()))
 }
 
 impl Alone {
-    /// A node on it, with a data directory.
+    /// Starts a node with a data directory on this runtime.
     pub(crate) fn node(self: &Arc<Self>) -> Network {
         let builder = NetworkBuilder::new("test").with_data_dir("data");
         self.run(builder.build_on(self.clone())).unwrap()
     }
 
-    /// Takes the tasks of some names; dropping them ends them where they are.
+    /// Removes and returns the tasks whose names satisfy `of`. Dropping them cancels them.
     pub(crate) fn tasks(&self, of: impl Fn(&str) -> bool) -> Vec<Task> {
         let mut tasks = self.tasks.lock().unwrap();
         tasks.extract_if(.., |(name, _)| of(name)).collect()
     }
 
-    /// Lets all tasks go on, except those of this name, and time with them, until `future` is ready. `None` where it is
-    /// not within a minute.
+    /// Runs all tasks except those named `held`, and advances time, until `future` is ready.
+    /// Returns `None` if it is not ready within one simulated minute.
     pub(crate) fn run_without<F: Future>(&self, held: &str, future: F) -> Option<F::Output> {
         let mut future = pin!(future);
         for _ in 0..60_000 / STEP.as_millis() {
@@ -72,10 +72,10 @@ impl Alone {
         None
     }
 
-    /// Lets all tasks go on until `future` is ready, which it must be within a minute.
+    /// Runs all tasks until `future` is ready. Panics if that takes more than one simulated minute.
     pub(crate) fn run<F: Future>(&self, future: F) -> F::Output {
         let output = self.run_without("", future);
-        output.expect("it ends within a minute")
+        output.expect("the future completes within a minute")
     }
 }
 
@@ -100,7 +100,7 @@ impl Clock for Alone {
 
     fn sleep_until(&self, deadline: Instant, _reason: &'static str) -> BoxFuture<'static, ()> {
         let now = self.now.clone();
-        // All tasks are polled each time.
+        // No waker is needed, because all tasks are polled in each step.
         Box::pin(std::future::poll_fn(move |_| {
             let now = Instant::from_nanos(now.load(Ordering::Relaxed));
             if now >= deadline {
@@ -200,7 +200,7 @@ impl Disk for Sink {
     }
 }
 
-/// An endpoint that nobody reaches.
+/// An endpoint that never connects.
 struct Nobody;
 
 impl Endpoint for Nobody {

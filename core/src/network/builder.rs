@@ -1,4 +1,4 @@
-//! How a node is configured and started.
+//! The builder that configures and starts a node.
 
 mod config;
 mod secrets;
@@ -24,6 +24,22 @@ use crate::relays::RelayMode;
 ///
 /// The order of different setters does not matter. A setting that no setter has changed is taken
 /// from the [`Config`](Self::with_config), and otherwise has its default.
+///
+/// # Examples
+/// ```no_run
+/// use smalti::Network;
+/// use smalti::discovery::BootstrapPeer;
+///
+/// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+/// let network = Network::builder("shop")
+///     .with_network_secret(std::env::var("SMALTI_NETWORK_SECRET")?)
+///     .with_addresses(["0.0.0.0:4433".parse()?])
+///     .with_bootstrap("shop:4433".parse::<BootstrapPeer>()?)
+///     .with_data_dir("/var/lib/shop")
+///     .build()
+///     .await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 #[must_use]
 pub struct NetworkBuilder {
@@ -55,7 +71,7 @@ impl std::fmt::Debug for NetworkBuilder {
 }
 
 impl NetworkBuilder {
-    /// A node of `network` with all defaults.
+    /// Creates a builder with the default settings for a node of `network`.
     pub fn new(network: impl Into<NetworkId>) -> Self {
         Self {
             network: network.into(),
@@ -89,8 +105,13 @@ impl NetworkBuilder {
     /// The default is `hostname:port` if the node listens on a [fixed port](Self::with_addresses)
     /// and the host name is known and is not `localhost`. Otherwise the node has no name.
     ///
-    /// A name consists of 1 to 128 ASCII letters, digits and the characters `-_.:/`. With any
-    /// other name, [`build`](Self::build) returns [`Error::InvalidName`].
+    /// A name consists of 1 to 128 ASCII letters, digits and the characters `-_.:/`. With any other
+    /// name, [`build`](Self::build) returns [`Error::InvalidName`].
+    ///
+    /// # Examples
+    /// ```
+    /// let builder = smalti::Network::builder("shop").with_name("shop-0");
+    /// ```
     pub fn with_name(mut self, name: impl Into<String>) -> Self {
         self.naming = Naming::Configured(name.into());
         self
@@ -112,16 +133,24 @@ impl NetworkBuilder {
     ///
     /// If the key was derived from an empty string, [`build`](Self::build) returns
     /// [`Error::EmptyKey`].
+    ///
+    /// # Examples
+    /// ```no_run
+    /// let key = std::env::var("NODE_KEY")?;
+    /// let builder = smalti::Network::builder("shop").with_secret_key(key.as_str());
+    /// # Ok::<(), std::env::VarError>(())
+    /// ```
     pub fn with_secret_key(mut self, key: impl Into<SecretKey>) -> Self {
         self.secret_key = Some(key.into());
         self.is_key_new = false;
         self
     }
 
-    /// [`with_secret_key`](Self::with_secret_key) for the first start of a node with this key.
+    /// Sets the node's private key like [`with_secret_key`](Self::with_secret_key), and declares
+    /// that no node has used the key before.
     ///
-    /// No other node can have listed a new key before, so the node may skip the
-    /// [bootstrap wait](Self::with_bootstrap_wait).
+    /// No other node can have listed a new key, so the node may skip the [bootstrap
+    /// wait](Self::with_bootstrap_wait).
     pub fn with_new_secret_key(mut self, key: impl Into<SecretKey>) -> Self {
         self = self.with_secret_key(key);
         self.is_key_new = true;
@@ -140,7 +169,6 @@ impl NetworkBuilder {
     ///
     /// # Examples
     /// ```no_run
-    /// # use smalti_core as smalti;
     /// let secret = std::env::var("SMALTI_NETWORK_SECRET")?;
     /// let builder = smalti::Network::builder("shop").with_network_secret(secret);
     /// # Ok::<(), std::env::VarError>(())
@@ -174,7 +202,6 @@ impl NetworkBuilder {
     ///
     /// # Examples
     /// ```
-    /// # use smalti_core as smalti;
     /// let builder = smalti::Network::builder("public-chat").with_open_network();
     /// ```
     pub const fn with_open_network(mut self) -> Self {
@@ -182,7 +209,15 @@ impl NetworkBuilder {
         self
     }
 
-    /// Where to listen: the first address that can be bound. Default: all interfaces, a free port.
+    /// Sets the addresses to listen on. The node uses the first address that it can bind.
+    ///
+    /// By default, the node listens on all interfaces at a free port.
+    ///
+    /// # Examples
+    /// ```
+    /// let builder = smalti::Network::builder("shop").with_addresses(["0.0.0.0:4433".parse()?]);
+    /// # Ok::<(), std::net::AddrParseError>(())
+    /// ```
     pub fn with_addresses(mut self, addresses: impl IntoIterator<Item = SocketAddr>) -> Self {
         self.addresses = addresses.into_iter().collect();
         self
@@ -198,6 +233,16 @@ impl NetworkBuilder {
     ///
     /// If an entry is a bare `PeerId`, the node looks up its address using mDNS and, if enabled,
     /// the [DHT](Self::with_dht). It logs a warning if it has found no peer after 10 s.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(first: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// let second = smalti::Network::builder("shop")
+    ///     .with_bootstrap(first.local().addr())
+    ///     .build()
+    ///     .await?;
+    /// # Ok(()) }
+    /// ```
     pub fn with_bootstrap<M>(mut self, peers: impl OneOrMany<BootstrapPeer, M>) -> Self {
         self.discovery = self.discovery.with_bootstrap(peers);
         self
@@ -216,7 +261,6 @@ impl NetworkBuilder {
     ///
     /// # Examples
     /// ```
-    /// # use smalti_core as smalti;
     /// use std::time::Duration;
     ///
     /// let all_nodes: smalti::discovery::BootstrapPeer = "shop:4433".parse()?;
@@ -240,38 +284,59 @@ impl NetworkBuilder {
         self
     }
 
-    /// Does not look for other nodes where there is no bootstrap peer. Default: it looks for those in its local network, by multicast DNS, and is found by them. It sends
-    /// to the networks of its [addresses](Self::with_addresses) alone, shows the node's id and addresses there, and takes what it finds for a hint of whom to dial.
+    /// Disables local discovery using multicast DNS (mDNS).
     ///
-    /// A node that looks for others creates no group before it has looked for 2 s, so that nodes
-    /// that start together create it together. Tests whose nodes are not to meet those of others
-    /// say this.
+    /// By default, a node uses mDNS if it has no bootstrap peers, or one without an address. It
+    /// advertises its id and addresses only on the networks of its [listen
+    /// addresses](Self::with_addresses), and treats responses only as hints of which nodes to dial.
+    ///
+    /// A node without bootstrap peers searches for 2 s before it creates a group, so that nodes
+    /// that start together create the same group. Use this method to isolate tests from each other.
     pub fn no_auto_bootstrap(mut self) -> Self {
         self.discovery = self.discovery.no_auto_bootstrap();
         self
     }
 
-    /// Looks for other nodes in `BitTorrent`'s public directory (the Mainline DHT), and enters this one there: nodes that know the network's name and secret alone find each
-    /// other anywhere. The entry lies under a key that follows from both, and is encrypted; without a [secret](Self::with_network_secret) whoever knows the name can read and
-    /// write it. It has the node's addresses, and the one that the directory's nodes see, with the port that this node listens on. Default: it does not.
+    /// Enables discovery through the public `BitTorrent` Mainline DHT, which is disabled by
+    /// default.
+    ///
+    /// Nodes can then find each other across the internet using only the network name and secret.
+    /// The node publishes an encrypted record under a key that is derived from both. Without a
+    /// [secret](Self::with_network_secret), any host that knows the name can read and write the
+    /// record. The record contains the node's addresses, and the public IP address that DHT nodes
+    /// observe combined with the node's listen port.
     ///
     /// Discovery through the DHT takes several seconds, so a node without bootstrap peers searches
     /// for 16 s before it creates a group. The node participates in the DHT using a dedicated UDP
-    /// socket, on port 6881 if that port is free. An entry remains in the DHT for up to two hours
+    /// socket, on port 6881 if that port is free. A record remains in the DHT for up to two hours
     /// after its node has stopped.
     pub const fn with_dht(mut self) -> Self {
         self.uses_dht = true;
         self
     }
 
-    /// Which relays the node uses, to reach nodes that it cannot dial and to be reached by others. Default: all nodes of the network that [relay](Self::with_relaying).
+    /// Sets the relays that this node may use if a direct connection to or from a peer is not
+    /// possible.
+    ///
+    /// The default is [`RelayMode::Auto`], which allows all nodes that [act as
+    /// relays](Self::with_relaying).
     pub fn with_relay_mode(mut self, mode: RelayMode) -> Self {
         self.relay_mode = Some(mode);
         self
     }
 
-    /// Lets the node relay for others that cannot dial each other, as behind routers that translate addresses (NAT). It must be reachable itself. It carries packets that
-    /// it cannot read, 4 MB/s at most for each node, and ends that where the two find a straight way. Default: it does not.
+    /// Makes this node a relay for peers that cannot connect directly, for example because of NAT.
+    ///
+    /// A relay must be directly reachable. It forwards end-to-end encrypted packets at up to 4 MB/s
+    /// per node, until hole punching establishes a direct path. By default, a node is not a relay.
+    ///
+    /// # Examples
+    /// ```
+    /// let relay = smalti::Network::builder("shop")
+    ///     .with_addresses(["0.0.0.0:4433".parse()?])
+    ///     .with_relaying();
+    /// # Ok::<(), std::net::AddrParseError>(())
+    /// ```
     pub const fn with_relaying(mut self) -> Self {
         self.relays = true;
         self
@@ -281,24 +346,38 @@ impl NetworkBuilder {
     ///
     /// Bootstrap peers and tags are added to those of earlier calls. Settings that the
     /// [`ConfigBuilder`] does not set are unchanged.
+    ///
+    /// # Examples
+    /// ```
+    /// let discovery = smalti::discovery::Config::builder().with_tags(["matcher", "eu-west"]);
+    /// let builder = smalti::Network::builder("shop").with_discovery(discovery);
+    /// ```
     pub fn with_discovery(mut self, config: impl Into<ConfigBuilder>) -> Self {
         self.discovery = self.discovery.merge(config.into());
         self
     }
 
-    /// How bonds with the members of groups are kept.
+    /// Sets the configuration of bonds, the connections between the members of groups.
     pub fn with_groups(mut self, config: bonds::Config) -> Self {
         self.bonds = Some(config);
         self
     }
 
-    /// Where the node keeps what is to outlive it: its secret key, what its groups have stored, and where its peers
-    /// were, whom it dials at the next start besides its bootstrap peers. The
-    /// directory is made where it is not there; one node at a time has it open. It belongs to the network and to
-    /// the key that it was made with: another network and [another key](Self::with_secret_key) are refused.
-    /// Default: none; nothing outlives the node.
+    /// Sets the directory in which the node persists its state across restarts.
     ///
-    /// Starting the node takes as long as reading all that is stored.
+    /// The directory stores the node's secret key, the data of its groups, and the addresses of its
+    /// peers, which the node dials at its next start in addition to its bootstrap peers. By
+    /// default, there is no data directory and nothing is persisted.
+    ///
+    /// The directory is created if it does not exist, and only one node can have it open at a
+    /// time. It is bound to the network and the key with which it was created, so the node fails to
+    /// start with another network or [another key](Self::with_secret_key). The node reads all
+    /// stored data when it starts, so the startup time grows with the size of the directory.
+    ///
+    /// # Examples
+    /// ```
+    /// let builder = smalti::Network::builder("shop").with_data_dir("/var/lib/shop");
+    /// ```
     pub fn with_data_dir(mut self, directory: impl Into<PathBuf>) -> Self {
         self.data_dir = Some(directory.into());
         self
@@ -308,8 +387,15 @@ impl NetworkBuilder {
     /// not served. Port 0 selects a free port.
     ///
     /// `/readyz` returns status 503 while a group of this node is
-    /// [unavailable](crate::groups::Unavailable). The endpoints have no authentication. They
-    /// expose ids, names, counters and error messages, but no application data.
+    /// [unavailable](crate::groups::Unavailable). The endpoints have no authentication. They expose
+    /// ids, names, counters and error messages, but no application data.
+    ///
+    /// # Examples
+    /// ```
+    /// let address = "0.0.0.0:9090".parse()?;
+    /// let builder = smalti::Network::builder("shop").with_prometheus_addr(address);
+    /// # Ok::<(), std::net::AddrParseError>(())
+    /// ```
     pub const fn with_prometheus_addr(mut self, address: SocketAddr) -> Self {
         self.prometheus_addr = Some(address);
         self
@@ -332,20 +418,35 @@ impl NetworkBuilder {
     /// The future completes once the node is listening. It does not wait for any peer.
     ///
     /// # Errors
-    /// Returns an [`Error`] if a setting is invalid, the data directory cannot be used, or no
-    /// address can be bound.
+    /// Returns an [`Error`] if a setting is invalid, the data directory cannot be used, no address
+    /// can be bound, or the DHT client or the metrics server fails to start.
     ///
     /// # Panics
-    /// If the future is polled outside a tokio runtime with the time and I/O drivers enabled.
+    /// Panics if the future is polled outside a tokio runtime with the time and I/O drivers
+    /// enabled.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example() -> Result<(), smalti::network::Error> {
+    /// let network = smalti::Network::builder("shop").with_open_network().build().await?;
+    /// println!("listening at {}", network.local().addr());
+    /// # Ok(()) }
+    /// ```
     pub fn build<B>(self) -> Build<B> {
         Build::new(self)
     }
 
-    /// Starts the node on `runtime`. It never waits for peers: it is done when the node listens.
+    /// Starts the node on a custom backend, such as a simulated host.
+    ///
+    /// The future completes once the node is listening. It does not wait for any peer.
     ///
     /// # Errors
-    /// [`Error`] where the configuration makes no sense, the data directory cannot be used, or no address can
-    /// be bound.
+    /// Returns an [`Error`] if a setting is invalid, the data directory cannot be used, no address
+    /// can be bound, or the DHT client or the metrics server fails to start.
+    ///
+    /// # Cancel safety
+    /// This method is not cancel safe. If the future is dropped, a partially started node is not
+    /// shut down gracefully.
     pub async fn build_on(mut self, runtime: Arc<dyn Backend>) -> Result<Network, Error> {
         self = self.apply_config();
         let prometheus_addr = self.prometheus_addr;

@@ -21,7 +21,6 @@ use crate::relays::RelayMode;
 ///
 /// # Examples
 /// ```
-/// # use smalti_core as smalti;
 /// let config: smalti::network::Config = serde_json::from_str(r#"{
 ///     "listen": ["0.0.0.0:4433"],
 ///     "data_dir": "/var/lib/shop",

@@ -1,4 +1,4 @@
-//! A node of a network, as applications see it.
+//! The public handle of a node.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -31,15 +31,29 @@ use crate::task::clock::Clock;
 use crate::task::stopped::Stopped;
 use crate::watch;
 
-/// A node of a network: who it is, and what it can do with the others.
+/// A handle to a running node, and the entry point to discovery, streams, functions and groups.
 ///
-/// A clone is the same node. When the last clone is dropped the node departs gracefully in the background;
-/// [`shutdown`](Self::shutdown) does it at once and waits for it. Handles of subsystems do not keep the node
-/// alive.
+/// Clones refer to the same node. When the last clone is dropped, the node shuts down gracefully in
+/// the background. Call [`shutdown`](Self::shutdown) to start the shutdown explicitly and wait for
+/// it. Handles of subsystems, such as [`Discovery`], do not keep the node alive.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+/// let network = smalti::Network::builder("shop")
+///     .with_network_secret(std::env::var("SMALTI_NETWORK_SECRET")?)
+///     .build()
+///     .await?;
+///
+/// let orders = network.streams().consume::<String>();
+/// // ...
+/// network.shutdown().await;
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct Network(Arc<Handle>);
 
-/// What dropping the last clone of a [`Network`] drops.
+/// The state that all clones of a [`Network`] share. Dropping it starts the shutdown.
 struct Handle {
     network: NetworkId,
     local: Local,
@@ -61,11 +75,11 @@ impl Drop for Handle {
     }
 }
 
-/// A node cannot be started.
+/// An error that prevented a node from starting.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The socket cannot be opened.
+    /// No listen address could be bound.
     #[error(transparent)]
     Bind(#[from] BindError),
     /// The [node name](NetworkBuilder::with_name) is not valid.
@@ -83,38 +97,38 @@ pub enum Error {
     /// The network is [declared open](NetworkBuilder::with_open_network) but has a secret.
     #[error("the network is declared open but has a secret; remove one of the two settings")]
     OpenNetworkWithSecret,
-    /// The configuration of discovery makes no sense.
-    #[error("the configuration of discovery: {0}")]
+    /// The discovery settings are invalid.
+    #[error("invalid discovery settings: {0}")]
     Discovery(#[from] smalti_discovery::ConfigError),
-    /// A bootstrap peer is given without its id, and nothing vouches for whoever answers there.
+    /// A bootstrap peer has no id, and the network has no secret with which to authenticate it.
     #[error(
-        "bootstrap peer {0} is given without its id, and the network has no secret by which it could be known: \
-         give the id too (ID@{0}), or give the network a secret"
+        "bootstrap peer {0} has no id, and the network has no secret to authenticate it; specify \
+         the id (ID@{0}) or set a network secret"
     )]
     BootstrapWithoutId(smalti_discovery::BootstrapPeer),
-    /// The configuration of bonds makes no sense.
-    #[error("the configuration of bonds: {0}")]
+    /// The bond settings are invalid.
+    #[error("invalid bond settings: {0}")]
     Bonds(#[from] smalti_consensus::bonds::ConfigError),
     /// The [default consensus settings](super::Config::consensus) are invalid.
     #[error("invalid consensus settings: {0}")]
     Consensus(#[from] smalti_consensus::ConfigError),
     /// The data directory cannot be used.
-    #[error("the data directory: {0}")]
+    #[error("failed to open the data directory: {0}")]
     Storage(#[from] StorageError),
-    /// The public directory cannot be used.
-    #[error("nodes cannot be looked for in the public directory: {0}")]
+    /// DHT discovery failed to start.
+    #[error("failed to start DHT discovery: {0}")]
     Dht(String),
-    /// Metrics cannot be served.
-    #[error("metrics cannot be served at {address}: {reason}")]
+    /// The metrics server failed to start.
+    #[error("failed to serve metrics at {address}: {reason}")]
     Metrics {
-        /// Where they were to be served.
+        /// The configured address of the server.
         address: SocketAddr,
-        /// Why not.
+        /// The cause of the failure.
         reason: String,
     },
 }
 
-/// What a running node is made of.
+/// The components of a running node.
 pub(crate) struct Parts {
     pub(crate) network: NetworkId,
     pub(crate) name: Option<Arc<str>>,
@@ -127,9 +141,9 @@ pub(crate) struct Parts {
     pub(crate) streams: Streams,
     pub(crate) groups: Groups,
     pub(crate) functions: Functions,
-    /// `None` where there is no data directory.
+    /// `None` if there is no data directory.
     pub(crate) store: Option<Store>,
-    /// `None` where there is no data directory.
+    /// `None` if there is no data directory.
     pub(crate) known_peers: Option<KnownPeers>,
     pub(crate) tasks: Tasks,
     pub(crate) departure_window: Duration,
@@ -145,21 +159,36 @@ impl Network {
     /// logs a warning. In production, use [`NetworkBuilder::with_network_secret`].
     ///
     /// # Errors
-    /// [`Error::Bind`] where no socket can be opened.
+    /// Returns [`Error::Bind`] if no socket can be bound.
     ///
     /// # Panics
-    /// Outside of a tokio runtime whose time and I/O drivers are enabled.
+    /// Panics if the future is polled outside a tokio runtime with the time and I/O drivers
+    /// enabled.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example() -> Result<(), smalti::network::Error> {
+    /// let network = smalti::Network::new("shop").await?;
+    /// # Ok(()) }
+    /// ```
     #[expect(clippy::new_ret_no_self, reason = "the future resolves to the node")]
     pub fn new<B>(id: impl Into<NetworkId>) -> Build<B> {
         NetworkBuilder::new(id).build()
     }
 
-    /// Configures a node of the network `id`, which [`build`](NetworkBuilder::build) starts.
+    /// Returns a builder that configures and starts a node of the network `id`.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example() -> Result<(), smalti::network::Error> {
+    /// let network = smalti::Network::builder("shop").with_data_dir("data").build().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn builder(id: impl Into<NetworkId>) -> NetworkBuilder {
         NetworkBuilder::new(id)
     }
 
-    /// Makes the handle of a node that runs, and starts what shuts it down.
+    /// Creates the handle of a running node, and spawns the task that shuts the node down.
     pub(crate) fn assemble(parts: Parts) -> Self {
         let depart = CancellationToken::new();
         let (departed_sender, departed) = watch::channel(false);
@@ -195,7 +224,8 @@ impl Network {
             departure_window: parts.departure_window,
         };
         let asked = depart.clone();
-        // Not among the node's tasks: it ends them and waits for them.
+        // The supervisor is not one of the node's tasks, because it cancels them and waits for
+        // them.
         parts.tasks.runtime().spawn(
             "network",
             Box::pin(async move {
@@ -220,56 +250,69 @@ impl Network {
         }))
     }
 
-    /// The network that the node is in.
+    /// Returns the id of the node's network.
     #[must_use]
     pub fn network_id(&self) -> NetworkId {
         self.0.network
     }
 
-    /// The node itself.
+    /// Returns the node's identity and addresses.
     #[must_use]
     pub fn local(&self) -> &Local {
         &self.0.local
     }
 
-    /// Finds peers.
+    /// Returns the handle for peer discovery, tags and tickets.
     #[must_use]
     pub fn discovery(&self) -> &Discovery {
         &self.0.discovery
     }
 
-    /// Produces and consumes streams of messages.
+    /// Returns the handle for producing and consuming pub/sub streams.
     #[must_use]
     pub fn streams(&self) -> &Streams {
         &self.0.streams
     }
 
-    /// Joins groups, whose members agree on one history of commands.
+    /// Returns the handle for joining Raft groups.
     #[must_use]
     pub fn groups(&self) -> &Groups {
         &self.0.groups
     }
 
-    /// Serves functions, and calls those of other nodes.
+    /// Returns the handle for serving and calling functions (RPC).
     #[must_use]
     pub fn functions(&self) -> &Functions {
         &self.0.functions
     }
 
-    /// The node's clock. An application that keeps time by it does the same in each run of a simulation.
+    /// Returns the node's clock.
+    ///
+    /// In a simulation, this clock uses simulated time, so application code that uses it remains
+    /// deterministic.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) {
+    /// network.clock().sleep(std::time::Duration::from_secs(1)).await;
+    /// # }
+    /// ```
     #[must_use]
     pub fn clock(&self) -> Clock {
         Clock::new(self.0.tasks.clone())
     }
 
-    /// Random bytes, to begin a generator of random numbers with. Fresh at each call; in a simulation they follow from its seed, the
-    /// host and `purpose`, which tells them from those for other purposes.
+    /// Returns a new seed for a random number generator.
+    ///
+    /// Each call returns different bytes. In a simulation, they are derived deterministically from
+    /// the simulation's seed, the host and `purpose`, which separates the seeds of different
+    /// components.
     #[must_use]
     pub fn random_seed(&self, purpose: &str) -> [u8; 32] {
         self.0.tasks.runtime().seed(purpose)
     }
 
-    /// What the node counts and measures of itself.
+    /// Returns the node's metrics.
     #[must_use]
     pub fn metrics(&self) -> &Metrics {
         &self.0.metrics
@@ -285,18 +328,34 @@ impl Network {
         &self.0.leases
     }
 
-    /// Asks a peer what it says of itself: where it stands in its groups, what it has counted of its streams, and which consumers cannot read them; 10,000
-    /// lines at most. For operators and tools: nothing that it says is proved.
+    /// Requests a status report from `peer`, for operators and tools.
     ///
-    /// Waits for as long as the peer is silent while its connection lives. Cancellation safe.
+    /// The report includes the status of the peer's groups, the statistics of its streams, and the
+    /// consumers with incompatible schemas, up to 10,000 items in total. The contents are not
+    /// authenticated.
+    ///
+    /// The method has no timeout, so it waits for as long as the connection remains open.
     ///
     /// # Errors
-    /// [`LinkError`] where the peer cannot be reached or does not answer.
+    /// Returns a [`LinkError`] if the peer is unreachable or closes the link without a response.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::{Network, PeerId, network::LinkError};
+    /// # async fn example(network: Network, peer: PeerId) -> Result<(), LinkError> {
+    /// let report = network.inspect(peer).await?;
+    /// println!("{peer} is a member of {} groups", report.groups.len());
+    /// # Ok(()) }
+    /// ```
     pub async fn inspect(&self, peer: PeerId) -> Result<Inspection, LinkError> {
         inspection::ask(&self.0.connections, peer).await
     }
 
-    /// How this node reaches `peer`; `None` where the two have no connection at present.
+    /// Returns whether the connection to `peer` is direct or relayed, or `None` if there is
+    /// currently no connection.
     #[must_use]
     pub fn path_to(&self, peer: PeerId) -> Option<PeerPath> {
         self.0.connections.path_to(peer)
@@ -332,13 +391,16 @@ impl Network {
 
     /// Verifies that `peer` is a writer of the group and accepts admin commands from this node.
     ///
-    /// The reports of [`inspect`](Self::inspect) are not authenticated. Call this method before
-    /// you base a decision on one. It changes nothing, and is cancel safe.
+    /// The reports of [`inspect`](Self::inspect) are not authenticated. Call this method before you
+    /// base a decision on one. The method has no side effects.
     ///
     /// # Errors
-    /// [`OperationError::Refused`] if a [credential](GroupCredentials) is missing or the peer is a
-    /// reader, [`OperationError::Unproved`] if the peer's proof is invalid, and
+    /// Returns [`OperationError::Refused`] if a [credential](GroupCredentials) is missing or the
+    /// peer is a reader, [`OperationError::Unproved`] if the peer's proof is invalid, and
     /// [`OperationError::Link`] if the connection fails.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
     pub async fn verify_member(
         &self,
         peer: PeerId,
@@ -351,11 +413,15 @@ impl Network {
     ///
     /// The request is authorized as for [`operate`](Self::operate). No data is accepted until the
     /// peer has proved that it is a writer of the group. `progress` is called with the number of
-    /// bytes received so far. The method is cancel safe.
+    /// bytes received so far.
     ///
     /// # Errors
-    /// The errors of [`verify_member`](Self::verify_member), [`OperationError::Backup`] if the peer
-    /// cannot take the backup, and [`OperationError::InvalidBackup`] if the data is invalid.
+    /// Returns the errors of [`verify_member`](Self::verify_member), [`OperationError::Backup`] if
+    /// the peer cannot take the backup, and [`OperationError::InvalidBackup`] if the data is
+    /// invalid.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
     pub async fn backup(
         &self,
         peer: PeerId,
@@ -409,7 +475,6 @@ impl Network {
     ///
     /// # Examples
     /// ```
-    /// # use smalti_core as smalti;
     /// use smalti::collections::JsonEvent;
     /// use smalti::groups::{GroupCredentials, OperationError};
     /// use smalti::{Network, PeerId};
@@ -442,7 +507,8 @@ impl Network {
         Client::new(&self.0.connections, &self.0.groups, peer, credentials)
     }
 
-    /// How often peers have broken a protocol since the node's start; each time their connection was closed.
+    /// Returns the number of protocol violations by peers since the node started. Each violation
+    /// closes the peer's connection.
     #[must_use]
     pub fn violations(&self) -> u64 {
         self.0.metrics.violations()
@@ -454,16 +520,33 @@ impl Network {
         self.0.metrics.connections.protocols()
     }
 
-    /// Departs from the network: tells the peers, closes all connections, and completes when the socket and
-    /// all tasks are released. All clones of the handle are of no use from then on. Repeated calls wait for
-    /// the same end. It never takes longer than the graceful departure window, the transport's farewell, and
-    /// what the disk needs to take what was written, where there is a data directory.
+    /// Shuts the node down gracefully, and waits until its socket and tasks are released.
     ///
-    /// Cancellation safe: the departure goes on.
+    /// The node drains its streams and calls, releases its leases, transfers leadership, announces
+    /// its departure and closes all connections. Afterwards, no clone of the handle is usable.
+    /// Repeated calls wait for the same shutdown.
+    ///
+    /// The shutdown takes at most the [graceful departure
+    /// window](crate::discovery::ConfigBuilder::with_graceful_departure_window), which is 15 s by
+    /// default, plus the time to close the connections and to flush pending writes to the data
+    /// directory.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe. Once the future has been polled, the shutdown continues even if
+    /// the future is dropped.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) {
+    /// network.shutdown().await;
+    /// assert!(network.local().online().await.is_err());
+    /// # }
+    /// ```
     pub async fn shutdown(&self) {
         self.0.depart.cancel();
         let mut departed = self.0.departed.clone();
-        // An error means that the runtime has dropped the supervisor: nothing is left to wait for.
+        // An error means that the runtime has dropped the supervisor, so there is nothing to wait
+        // for.
         let _ = departed.wait_for(|departed| *departed).await;
     }
 }
@@ -477,7 +560,7 @@ impl std::fmt::Debug for Network {
     }
 }
 
-/// Ends a node.
+/// Performs the graceful shutdown of a node.
 struct Supervisor {
     leases: LeaseTasks,
     tasks: Tasks,
@@ -501,7 +584,8 @@ impl Supervisor {
         let after =
             |fifteenths| self.tasks.runtime().now() + self.departure_window * fifteenths / 15;
         if let Some(known_peers) = &self.known_peers {
-            // Before the others leave too, as where a whole network is stopped.
+            // Save the peers before they leave too, for example if the whole network is being
+            // stopped.
             known_peers.close();
         }
         let streams = self.until(at(5), "end of streams", self.streams.shut_down());
@@ -526,7 +610,7 @@ impl Supervisor {
         if let Some(known_peers) = &self.known_peers {
             known_peers.closed().await;
         }
-        // Last, so that whatever the others have still written is in it.
+        // Close the store last, so that it includes the final writes of the other components.
         if let Some(store) = &self.store {
             store.close().await;
         }
@@ -544,7 +628,15 @@ impl Supervisor {
     }
 }
 
-/// The node itself: its identity and where it is.
+/// The identity and addresses of the local node, returned by [`Network::local`].
+///
+/// # Examples
+/// ```no_run
+/// # fn example(network: smalti::Network) {
+/// // Other nodes can use this string as a bootstrap peer.
+/// println!("{}", network.local().addr());
+/// # }
+/// ```
 pub struct Local {
     id: PeerId,
     name: Option<Arc<str>>,
@@ -555,7 +647,7 @@ pub struct Local {
 }
 
 impl Local {
-    /// The node's id: its public key.
+    /// Returns the node's id, which is its public key.
     #[must_use]
     pub const fn id(&self) -> PeerId {
         self.id
@@ -567,13 +659,14 @@ impl Local {
         self.name.as_deref()
     }
 
-    /// The node's id and where it can be reached; in text, what another node takes as its bootstrap peer.
+    /// Returns the node's id and addresses. Other nodes can use the result, or its string form, as
+    /// a bootstrap peer.
     #[must_use]
     pub fn addr(&self) -> PeerAddr {
         PeerAddr::new(self.id, self.addresses())
     }
 
-    /// Where the node can be reached.
+    /// Returns the addresses at which the node can be reached.
     #[must_use]
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.endpoint.addresses()
@@ -593,13 +686,13 @@ impl Local {
         })
     }
 
-    /// The node's secret key. Anybody who has it can be the node.
+    /// Returns the node's secret key. Any process that has this key can impersonate the node.
     #[must_use]
     pub const fn secret_key(&self) -> &SecretKey {
         &self.secret_key
     }
 
-    /// Whether the key was drawn when the node started, and is nowhere but in its memory.
+    /// Returns `true` if the key was generated at startup and exists only in memory.
     #[must_use]
     pub const fn has_fresh_key(&self) -> bool {
         self.is_key_fresh

@@ -7,7 +7,7 @@ use smalti_base::id::is_valid_node_name;
 
 use super::Error;
 
-/// How a node gets its name.
+/// The source of a node's name.
 #[derive(Clone, Debug)]
 pub(super) enum Naming {
     /// `hostname:port` if the port is fixed, and no name otherwise.

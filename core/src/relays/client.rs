@@ -1,4 +1,4 @@
-//! Keeps this node within reach of relays, and asks them for ways to others.
+//! The relay client, which registers this node with relays and requests relayed paths to peers.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,13 +21,13 @@ use crate::runtime::Endpoint;
 use crate::task::Tasks;
 use crate::task::driver::{Host, drive};
 
-/// How long a relay has to answer.
+/// The timeout of a request to a relay.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
 
 /// The capacity of the worker's event queue. Senders wait while it is full.
 const EVENTS_MAX: usize = 16;
 
-/// The relays of a node. A clone is the same.
+/// A shared handle to the node's relay client.
 #[derive(Clone)]
 pub(crate) struct Relays {
     tasks: Tasks,
@@ -35,7 +35,7 @@ pub(crate) struct Relays {
     discovery: Discovery,
     endpoint: Arc<dyn Endpoint>,
     mode: Arc<RelayMode>,
-    /// Whether this node relays for others, and so needs no relay.
+    /// Whether this node is a relay itself, and therefore needs no relay.
     relays: bool,
 }
 
@@ -128,12 +128,12 @@ impl Relays {
         }
     }
 
-    /// Finds ways for whoever dials in vain.
-    pub(crate) async fn answer(self, mut detours: mpsc::UnboundedReceiver<Detour>) {
+    /// Serves the requests of dials that need a relayed path.
+    pub(crate) async fn serve_requests(self, mut detours: mpsc::UnboundedReceiver<Detour>) {
         while let Some(Detour { peer, answer }) = detours.recv().await {
             let relays = self.clone();
             self.tasks.spawn("find a relay", async move {
-                // Nobody listens where the peer has answered meanwhile.
+                // The receiver is dropped if the direct dial has succeeded in the meantime.
                 let _ = answer.send(relays.find(peer).await);
             });
         }
@@ -174,11 +174,11 @@ impl Relays {
     fn say(&self, said: &Reachable) {
         let change = LocalChange::SetExtension(Reachable::EXTENSION, said.to_bytes());
         if let Err(error) = self.discovery.change(change) {
-            tracing::debug!(%error, "the relays of this node are not announced");
+            tracing::debug!(%error, "failed to announce relays");
         }
     }
 
-    /// Can be reached through `relay` until the link ends.
+    /// Registers this node with `relay`, and handles the relay's messages until the link ends.
     async fn stay(&self, id: LinkId, relay: PeerId, events: &mpsc::Sender<Event>) {
         let Ok(mut link) = self.connections.open::<Relaying>(relay).await else {
             return;
@@ -200,7 +200,7 @@ impl Relays {
         }
     }
 
-    /// Takes note of a way to `peer`. Gives the address that stands for it.
+    /// Opens a relayed path to `peer`, and returns its synthetic address.
     fn open(&self, relay: SocketAddr, peer: PeerId, told: &Told) -> Option<SocketAddr> {
         let ways = self.endpoint.relay_paths()?;
         let mut candidates = self.connections.addresses().addresses(peer);
@@ -213,11 +213,12 @@ impl Relays {
             secret: told.secret,
             candidates,
         });
-        tracing::debug!(peer = %peer.short(), %relay, %address, "a peer can be reached through a relay");
+        tracing::debug!(peer = %peer.short(), %relay, %address, "relayed path opened");
         Some(address)
     }
 
-    /// An address that stands for `peer`, by a relay of it. `None`: it has none that answers.
+    /// Returns a synthetic address that reaches `peer` through one of its relays, or `None` if no
+    /// relay provides a path.
     async fn find(&self, peer: PeerId) -> Option<SocketAddr> {
         let catalog = self.discovery.catalog();
         let through = Reachable::of(catalog.get(&peer)?).through;

@@ -1,13 +1,14 @@
-//! Reaching peers through other nodes where they cannot be dialled, as behind a router that translates addresses.
+//! NAT traversal through relays, for peers that cannot be dialled directly.
 //!
-//! | file | what it does |
+//! | File | Purpose |
 //! | --- | --- |
-//! | `client` | keeps this node within reach of relays, and asks them for ways to others |
-//! | `server` | relays for others |
+//! | `client` | Registers this node with relays, and requests paths to peers |
+//! | `server` | Relays packets for other nodes |
 //!
-//! Relays are ordinary nodes that are told to be. Each says so in its entry of the catalog, and every other node keeps a link to two of them and says to which. The
-//! node that dials a peer in vain asks one of the peer's relays for a way. The packets themselves are carried by the [transport](crate::runtime::Ways): they stay
-//! encrypted from end to end.
+//! A relay is an ordinary node that is configured to relay, and announces this in its catalog
+//! entry. Every other node registers with two relays and lists them in its own entry. If a direct
+//! dial does not succeed, the dialer requests a path from one of the peer's relays. The
+//! [transport](crate::runtime::RelayPaths) carries the packets, which remain encrypted end to end.
 
 mod client;
 mod server;
@@ -29,7 +30,7 @@ use crate::discovery::Discovery;
 use crate::runtime::Endpoint;
 use crate::task::Tasks;
 
-/// The protocol between relays and the nodes that they relay for.
+/// The protocol between relays and their clients.
 pub(crate) struct Relaying;
 
 impl Protocol for Relaying {
@@ -41,39 +42,42 @@ impl Protocol for Relaying {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Message {
-    /// The node can be reached through the relay for as long as the link lives.
+    /// Registers the client, which is reachable through the relay while the link is open.
     Stay,
-    /// The node asks for a way to this peer.
+    /// Requests a path to this peer.
     Reach(PeerId),
-    /// The way between the node and this peer, told to both.
+    /// Provides the path between the client and this peer. The relay sends it to both ends.
     Way(PeerId, Box<Told>),
-    /// The peer has no link with the relay, or there are too many ways.
+    /// Reports that the peer is not registered with the relay, or that the relay has too many
+    /// paths.
     NoWay(PeerId),
-    /// The relay sees the node here. Told to those that stay, at once and when it changes.
+    /// Reports the client's address as the relay observes it, on registration and after each
+    /// change.
     Seen(SocketAddr),
 }
 
-/// One end's part of a way.
+/// The parameters of a path for one of its ends.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Told {
     to_peer: Route,
     from_peer: Route,
     secret: [u8; 32],
-    /// Where the relay sees the peer.
+    /// The peer's address as the relay observes it.
     seen: SocketAddr,
 }
 
-/// Which relays a node uses.
+/// The relays that a node may use. See
+/// [`NetworkBuilder::with_relay_mode`](crate::NetworkBuilder::with_relay_mode).
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum RelayMode {
-    /// All nodes that relay.
+    /// Any node that is a relay. This is the default.
     #[default]
     Auto,
-    /// These alone.
+    /// Only the listed relays.
     Only(BTreeSet<PeerId>),
-    /// None: the node reaches others, and is reached, at its addresses alone.
+    /// No relays. All connections to and from the node are direct.
     Disabled,
 }
 
@@ -104,7 +108,7 @@ pub(crate) fn start(
         endpoint.clone(),
         (mode, listener.is_some()),
     );
-    tasks.spawn("find relays", relays.clone().answer(unreachable));
+    tasks.spawn("find relays", relays.clone().serve_requests(unreachable));
     if endpoint.relay_paths().is_some() {
         tasks.spawn("relays", relays.run());
     }

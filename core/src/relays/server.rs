@@ -1,4 +1,5 @@
-//! Relays for others: tells both ends of a way which packets are theirs, and the transport where to send those on.
+//! The relay server, which assigns routes to both ends of a path and configures the transport to
+//! forward their packets.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,16 +20,18 @@ use crate::connections::{Listener, Permit};
 use crate::runtime::{Connection, Endpoint};
 use crate::task::{Tasks, warn_limited};
 
-/// Nodes that can be reached through this one. More look for another relay.
+/// The maximum number of registered clients. Further clients must use another relay.
 const CLIENTS_MAX: usize = 1_024;
 
-/// Messages that wait for a node. One that lets more gather misses some, and is asked for again.
+/// The maximum number of queued messages per client. If the queue is full, a path request fails and
+/// the requester retries.
 const QUEUE_LEN: usize = 16;
 
-/// How often is looked whether a node has another address. Its connection lives 10 s on which nothing is heard, and must hear through the relay before.
+/// The interval at which a client's address is checked for changes. A relayed connection closes
+/// after 10 s without traffic, so forwarding must resume before then.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// The bits of a route.
+/// The mask of the 56 bits of a route.
 const ROUTE_MASK: Route = (1 << 56) - 1;
 
 struct Server {
@@ -40,15 +43,15 @@ struct Server {
     rng: Mutex<ChaCha20Rng>,
 }
 
-/// A node that can be reached.
+/// A client that is registered with this relay.
 struct Client {
     link: u64,
-    /// Tells where the node is, which changes.
+    /// The client's connection, which provides its current address.
     connection: Arc<dyn Connection>,
     queue: mpsc::Sender<Message>,
 }
 
-/// Relays for other nodes, for as long as this one runs.
+/// Serves relay clients until the node shuts down.
 pub(crate) async fn serve(tasks: Tasks, endpoint: Arc<dyn Endpoint>, listener: Listener<Relaying>) {
     let seed = tasks.runtime().seed("relay");
     let server = Arc::new(Server {
@@ -116,7 +119,7 @@ impl Server {
                     }
                 },
                 message = queued.recv() => {
-                    // The queue's sender is here.
+                    // The queue cannot close, because this task holds a sender.
                     let Some(message) = message else { break };
                     if sender.send(&message).await.is_err() {
                         break;
@@ -130,10 +133,11 @@ impl Server {
         }
     }
 
-    /// Gives whether the node can be reached from now on.
+    /// Registers a client, and returns whether it was accepted.
     fn add(&self, peer: PeerId, client: Client) -> bool {
         let mut clients = self.clients();
-        // The address of a node that comes through a relay itself says nothing to others.
+        // A client that is itself connected through a relay has a synthetic address, which other
+        // nodes cannot use.
         let is_straight = !is_made_up(&client.connection.remote_address());
         let has_room = clients.len() < CLIENTS_MAX || clients.contains_key(&peer);
         if is_straight && has_room {
@@ -142,7 +146,8 @@ impl Server {
         is_straight && has_room
     }
 
-    /// Makes a way between a node and `peer`, and tells the peer.
+    /// Creates a path between the requester and `peer`, and notifies `peer`. Returns the response
+    /// for the requester.
     fn connect(&self, (asker, seen): (PeerId, SocketAddr), peer: PeerId) -> Option<Message> {
         let ways = self.endpoint.relay_paths()?;
         let clients = self.clients();
@@ -167,7 +172,7 @@ impl Server {
             secret,
             seen,
         };
-        // Where its queue is full the asker tries again.
+        // If the peer's queue is full, the requester retries.
         client
             .queue
             .try_send(Message::Way(asker, Box::new(told)))
@@ -181,7 +186,7 @@ impl Server {
         Some(Message::Way(peer, Box::new(told)))
     }
 
-    /// The marks of both directions, and a secret.
+    /// Generates the routes for both directions and the secret of a path.
     fn draw(&self) -> (Route, Route, [u8; 32]) {
         let mut rng = self.rng.lock().ignore_poison();
         let routes = (rng.next_u64() & ROUTE_MASK, rng.next_u64() & ROUTE_MASK);

@@ -1,90 +1,93 @@
-//! Files, for what must outlive the process.
+//! File access for durable state.
 
 use std::sync::Arc;
 use std::{fmt, io};
 
-/// The node's data directory: named files, and nothing below it.
+/// The node's data directory, which is a flat set of named files.
 ///
-/// All calls block; they are made where that harms nobody. What a call of this trait returns without an
-/// error is durable: files that were created, renamed or removed are so after a crash too. What is written
-/// to a file is durable after the [`sync`](DiskFile::sync) that follows, and not before.
+/// All methods block, and Smalti calls them outside its async tasks. If creating, renaming or
+/// removing a file succeeds, the change is durable and survives a crash. The contents of a file are
+/// durable only after the next [`sync`](DiskFile::sync).
 ///
-/// Errors are told by [`io::Error::kind`]: [`StorageFull`](io::ErrorKind::StorageFull) where no space is
-/// left, [`NotFound`](io::ErrorKind::NotFound) and [`AlreadyExists`](io::ErrorKind::AlreadyExists) where a
-/// file is missing or in the way, [`UnexpectedEof`](io::ErrorKind::UnexpectedEof) where it ends before what
-/// is read, anything else where the disk failed.
+/// Implementations classify errors with [`io::Error::kind`]:
+///
+/// - [`StorageFull`](io::ErrorKind::StorageFull) if no space is left.
+/// - [`NotFound`](io::ErrorKind::NotFound) if a file is missing.
+/// - [`AlreadyExists`](io::ErrorKind::AlreadyExists) if a file to create already exists.
+/// - [`UnexpectedEof`](io::ErrorKind::UnexpectedEof) if a read extends past the end of a file.
+/// - Any other kind if the disk has failed.
 pub trait Disk: fmt::Debug + Send + Sync + 'static {
-    /// Opens the file `name`, which is there.
+    /// Opens the existing file `name`.
     ///
     /// # Errors
-    /// Where it is not, or the disk failed.
+    /// Fails if the file does not exist or the disk has failed.
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
 
-    /// Makes the file `name`, which is not there yet.
+    /// Creates the new file `name`.
     ///
     /// # Errors
-    /// Where it is, or the disk failed.
+    /// Fails if the file already exists or the disk has failed.
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
 
-    /// Names `from` as `to`, in place of what `to` was: after a crash `to` is one or the other.
+    /// Atomically renames `from` to `to`, replacing any existing file. After a crash, `to` is
+    /// either the old file or the new file.
     ///
     /// # Errors
-    /// Where `from` is not there, or the disk failed.
+    /// Fails if `from` does not exist or the disk has failed.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 
     /// Removes the file `name`.
     ///
     /// # Errors
-    /// Where it is not there, or the disk failed.
+    /// Fails if the file does not exist or the disk has failed.
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// The names of all files, in ascending order.
+    /// Returns the names of all files in ascending order.
     ///
     /// # Errors
-    /// Where the disk failed.
+    /// Fails if the disk has failed.
     fn list(&self) -> io::Result<Vec<String>>;
 
-    /// What the directory is called, for messages.
+    /// Returns the name of the directory, for logs and error messages.
     fn describe(&self) -> String;
 }
 
 /// An open file of a [`Disk`].
 ///
-/// After a [`sync`](Self::sync) that failed, what is durable of the file is unknown, and a later one that
-/// succeeds says nothing about it (Rebello et al., Can Applications Recover from fsync Failures?, ATC
-/// 2020).
+/// After a failed [`sync`](Self::sync), the durable contents of the file are unknown, even if a
+/// later sync succeeds (Rebello et al., *Can Applications Recover from fsync Failures?*, ATC 2020).
 #[expect(
     clippy::len_without_is_empty,
-    reason = "a file is asked how long it is, never whether it is empty"
+    reason = "no caller checks whether a file is empty"
 )]
 pub trait DiskFile: fmt::Debug + Send + Sync + 'static {
-    /// Fills `into` with the bytes from `offset` on.
+    /// Fills `into` with the bytes that start at `offset`.
     ///
     /// # Errors
-    /// Where the file ends before, or the disk failed.
+    /// Fails if the range extends past the end of the file or the disk has failed.
     fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()>;
 
-    /// Writes `bytes` at `offset`. The file grows where they end behind its end.
+    /// Writes `bytes` at `offset`, and extends the file if necessary.
     ///
     /// # Errors
-    /// Where no space is left, or the disk failed. A part may have been written.
+    /// Fails if no space is left or the disk has failed. Some of the bytes may have been written.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
 
-    /// Cuts the file, or lengthens it by zeros.
+    /// Truncates the file, or extends it with zeros.
     ///
     /// # Errors
-    /// Where no space is left, or the disk failed.
+    /// Fails if no space is left or the disk has failed.
     fn set_len(&self, len: u64) -> io::Result<()>;
 
-    /// Its length in bytes.
+    /// Returns the length of the file in bytes.
     ///
     /// # Errors
-    /// Where the disk failed.
+    /// Fails if the disk has failed.
     fn len(&self) -> io::Result<u64>;
 
-    /// Makes durable all that was written, and the length.
+    /// Makes all previous writes and the length of the file durable.
     ///
     /// # Errors
-    /// Where that failed: what is durable is then unknown.
+    /// Fails if the data could not be persisted. The durable contents are then unknown.
     fn sync(&self) -> io::Result<()>;
 }

@@ -1,9 +1,23 @@
-//! What a node needs of the world, as object-safe traits.
+//! Object-safe traits for the network, clocks, randomness, tasks and storage of a node.
 //!
-//! Core is written against these alone. In production they are QUIC, the machine's clock and the
-//! executor's tasks; in the simulator they are a simulated network, clock and scheduler, and the code above
-//! them is the same. All methods that wait are cancellation safe unless they say otherwise: dropping the
-//! returned future undoes nothing that has happened and loses nothing that was given.
+//! A node accesses its environment only through these traits. In production, they are implemented
+//! with QUIC, the system clock and the async executor. The simulator implements them with a
+//! simulated network, clock and scheduler, and runs the same code on top. Applications need this
+//! module only to implement a custom backend.
+//!
+//! # Examples
+//! ```
+//! use smalti::backend::runtime::Clock;
+//! use smalti::primitives::Duration;
+//!
+//! async fn pause(clock: &dyn Clock) {
+//!     clock.sleep_until(clock.now() + Duration::from_secs(1), "pause").await;
+//! }
+//! ```
+//!
+//! # Cancel safety
+//! All async methods must be cancel safe unless their documentation states otherwise. Dropping a
+//! future does not undo completed work and does not lose data.
 
 mod budget;
 mod disk;
@@ -37,14 +51,18 @@ pub use transport::{
 pub use variation::Variation;
 pub use ways::RelayPaths;
 
-/// A future on the heap. Control operations pay for one; data never does.
+/// A boxed future. Only control operations use one, so the data path does not allocate futures.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Work that may block. What it returns tells of its end, and must not block.
+/// A job that may block. It returns a completion callback, which must not block.
 pub type BlockingWork = Box<dyn FnOnce() -> Box<dyn FnOnce() + Send> + Send>;
 
-/// Runs `work` by [`Spawner::blocking`], and gives what it returns; `None` where it does not come to its end. It begins with the
-/// call, not with the first poll, and goes on where the future is dropped.
+/// Runs `work` with [`Spawner::blocking`] and returns its result, or `None` if the work did not
+/// complete.
+///
+/// # Cancel safety
+/// The work starts when this function is called, not when the future is first polled. It continues
+/// if the future is dropped, and its result is discarded.
 pub fn run_blocking<T: Send + 'static>(
     spawner: &(impl Spawner + ?Sized),
     name: &'static str,
@@ -53,21 +71,25 @@ pub fn run_blocking<T: Send + 'static>(
     let (sender, result) = oneshot::channel();
     let work = Box::new(move || {
         let output = work();
-        // Where nobody waits any more, nobody wants it.
+        // Discard the result if the caller has dropped the future.
         Box::new(move || drop(sender.send(output))) as Box<_>
     });
     spawner.blocking(name, work);
     Box::pin(async { result.await.ok() })
 }
 
-/// All that one node needs of the world.
+/// The complete environment of a node. It is implemented for every type that has all the
+/// supertraits.
 pub trait Runtime: Transport + Clock + Entropy + Spawner + Stores {}
 
 impl<T: Transport + Clock + Entropy + Spawner + Stores + ?Sized> Runtime for T {}
 
-/// Opens the node's one socket, and finds hosts by their names.
+/// Binds the node's socket and resolves host names.
 pub trait Transport: Send + Sync + 'static {
-    /// Binds an endpoint that listens and dials under the key of `config`.
+    /// Binds an endpoint that accepts and dials connections with the key in `config`.
+    ///
+    /// # Errors
+    /// Returns a [`BindError`] if no address can be bound or the configuration is invalid.
     fn bind(&self, config: EndpointConfig) -> BoxFuture<'_, Result<Arc<dyn Endpoint>, BindError>>;
 
     /// Returns the name of this machine, which is part of the default node name. The default
@@ -80,23 +102,33 @@ pub trait Transport: Send + Sync + 'static {
     /// default implementation does nothing.
     fn record_name(&self, _entry: &PeerEntry) {}
 
-    /// Where `host` is now. Nothing is remembered from one call to the next. A runtime that knows no names, as by default,
-    /// gives [`Unsupported`](io::ErrorKind::Unsupported).
+    /// Resolves `host` to its current addresses, without caching.
+    ///
+    /// # Errors
+    /// Fails if the lookup fails. The default implementation always returns
+    /// [`Unsupported`](io::ErrorKind::Unsupported).
     fn resolve(&self, host: HostAddr) -> BoxFuture<'_, io::Result<Vec<SocketAddr>>> {
         let error = io::Error::new(
             io::ErrorKind::Unsupported,
-            format!("{host} is a name, and the runtime resolves none"),
+            format!("failed to resolve {host}: the runtime does not support host names"),
         );
         Box::pin(std::future::ready(Err(error)))
     }
 
-    /// Looks for nodes of the same network that are near, and shows them `presence`. A runtime that cannot, as by default, gives
+    /// Announces `presence` with mDNS, and starts to discover nodes of the same network on the
+    /// local link.
+    ///
+    /// # Errors
+    /// Fails if mDNS cannot be started. The default implementation always returns
     /// [`Unsupported`](io::ErrorKind::Unsupported).
     fn search_mdns(&self, _presence: Presence) -> io::Result<Box<dyn LocalDiscovery>> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Looks for nodes of the same network in a public directory, and enters `presence` there. A runtime that cannot, as by default, gives
+    /// Publishes `presence` in the DHT, and starts to look up nodes of the same network.
+    ///
+    /// # Errors
+    /// Fails if the DHT client cannot be started. The default implementation always returns
     /// [`Unsupported`](io::ErrorKind::Unsupported).
     fn search_dht(
         &self,
@@ -109,22 +141,24 @@ pub trait Transport: Send + Sync + 'static {
 
 /// The node's clocks.
 pub trait Clock: Send + Sync + 'static {
-    /// The monotonic clock: never decreases, and starts near [`Instant::ZERO`] with the node.
+    /// Returns the monotonic time, which never decreases and is close to [`Instant::ZERO`] when the
+    /// node starts.
     fn now(&self) -> Instant;
 
-    /// The wall clock: may jump, either way.
+    /// Returns the wall-clock time, which may jump forwards or backwards.
     fn wall(&self) -> WallTime;
 
-    /// Completes at `deadline` or soon after; `reason` is for traces.
+    /// Waits until `deadline` or shortly afterwards. `reason` appears in traces.
     fn sleep_until(&self, deadline: Instant, reason: &'static str) -> BoxFuture<'static, ()>;
 }
 
 /// The node's source of randomness.
 pub trait Entropy: Send + Sync + 'static {
-    /// A seed for the purpose named by `label`.
+    /// Returns a random seed for the purpose that `label` names.
     ///
-    /// In production it is fresh from the operating system at each call. In the simulator it follows from
-    /// the simulation's seed, the host, its life, the label and how often the label was asked for.
+    /// In production, each call returns fresh entropy from the operating system. In the simulator,
+    /// the result is derived from the simulation's seed, the host, its boot count, the label and
+    /// the number of previous calls with that label.
     fn seed(&self, label: &str) -> [u8; 32];
 
     /// Returns the replacements for default settings. Only the simulator replaces any.
@@ -135,18 +169,21 @@ pub trait Entropy: Send + Sync + 'static {
     }
 }
 
-/// Runs tasks.
+/// Runs async tasks and blocking work.
 pub trait Spawner: Send + Sync + 'static {
-    /// Runs `task` in the background until it completes. `name` is for traces and panics' reports.
-    ///
-    /// There is no handle: a task ends by itself once its cancellation token is cancelled.
-    fn spawn(&self, name: &'static str, task: BoxFuture<'static, ()>);
-
-    /// Runs `work`, which may block, where it holds no task up, and then what it returns. `name` is for traces and
+    /// Runs `task` in the background until it completes. `name` appears in traces and panic
     /// reports.
     ///
-    /// In production both run on a thread of their own, one right after the other. In the simulator the work is done at
-    /// once, and what it returns is called when the time has passed that the host's disk takes for it. Where the work
-    /// panics, which is reported, where the host has crashed by then or the runtime has ended, the rest is dropped.
+    /// There is no join handle. A task exits when its cancellation token is cancelled.
+    fn spawn(&self, name: &'static str, task: BoxFuture<'static, ()>);
+
+    /// Runs `work` without blocking any async task, and then calls the callback that it returns.
+    /// `name` appears in traces and panic reports.
+    ///
+    /// In production, both run consecutively on a separate thread. The simulator runs the work
+    /// immediately, and calls the callback after the simulated disk latency.
+    ///
+    /// The callback is not called if the work panics (the panic is reported), if the host has
+    /// crashed, or if the runtime has shut down.
     fn blocking(&self, name: &'static str, work: BlockingWork);
 }

@@ -1,4 +1,4 @@
-//! Nodes that find each other without an address: in their local network, or by a public directory.
+//! Discovery of nodes without a known address, using mDNS or the DHT.
 
 use std::net::SocketAddr;
 
@@ -9,26 +9,29 @@ use zeroize::{Zeroize, ZeroizeOnDrop};
 
 use super::BoxFuture;
 
-/// The entry that a node shows to others.
+/// The record that a node publishes with mDNS or in the DHT.
 #[derive(Clone, Debug)]
 pub struct Presence {
-    /// The network. Nodes of other networks do not see this one.
+    /// The id of the network. Nodes of other networks do not discover this node.
     pub network: NetworkId,
-    /// The node.
+    /// The id of the node.
     pub peer: PeerId,
-    /// Where it listens.
+    /// The addresses on which the node listens.
     pub addresses: Vec<SocketAddr>,
-    /// Whether it listens on all interfaces, also on those that are still to come. Otherwise the search goes out only where the addresses are.
+    /// Whether the node listens on all interfaces, including those that are added later. If not,
+    /// discovery uses only the interfaces of `addresses`.
     pub is_everywhere: bool,
 }
 
-/// By what nodes of one network know their entries in a public directory. It follows from the network's id and secret: whoever knows both writes and reads them, and
-/// nobody else.
+/// The keys that protect a network's records in the DHT.
+///
+/// The keys are derived from the network's id and secret. Reading or writing the records requires
+/// both.
 #[derive(Clone, Zeroize, ZeroizeOnDrop)]
 pub struct DhtKeys {
-    /// The entries are signed by it, and lie under its public key.
+    /// The key that signs the records. They are stored under its public key.
     pub signing: [u8; 32],
-    /// What is in them is encrypted by it, as those read them who store them.
+    /// The key that encrypts the records, so that the DHT nodes that store them cannot read them.
     pub sealing: [u8; 32],
 }
 
@@ -38,16 +41,21 @@ impl std::fmt::Debug for DhtKeys {
     }
 }
 
-/// A search for nodes of the same network. Dropping it ends the search.
+/// A running search for nodes of the same network. Dropping it ends the search.
 pub trait LocalDiscovery: Send + Sync + 'static {
-    /// The next node that is seen, or that is seen at other addresses. Nothing is proved: it is only a hint of whom to dial. Cancellation safe.
+    /// Waits until a node is discovered or its addresses change.
+    ///
+    /// The result is not authenticated, and is only a hint about which address to dial.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
     fn next(&mut self) -> BoxFuture<'_, PeerAddr>;
 
-    /// How long it takes until two nodes see each other that start together.
+    /// Returns the time that two nodes that start simultaneously need to discover each other.
     fn discovery_delay(&self) -> Duration;
 }
 
-/// Two searches at a time.
+/// Merges the results of two searches.
 pub(crate) struct Both(
     pub(crate) Box<dyn LocalDiscovery>,
     pub(crate) Box<dyn LocalDiscovery>,

@@ -1,4 +1,4 @@
-//! What a node finds again when it is started anew.
+//! Access to the state that survives a restart of the node.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -12,19 +12,22 @@ use super::{BoxFuture, Disk};
 /// Opens the node's durable store.
 #[doc(hidden)]
 pub trait Stores: Send + Sync + 'static {
-    /// Opens the store in the data directory `directory`; makes it where there is none.
+    /// Opens the store in the data directory `directory`, and creates it if it does not exist.
     ///
-    /// A directory belongs to the network that it was made for, and to the secret key that it was made with: `given`,
-    /// or a fresh one where none is given. Opened again, it gives that key back. One at a time has a directory open, until what is returned here
-    /// is dropped.
-    ///
-    /// Not cancellation safe: where the future is dropped, the directory may stay in use until the opening,
-    /// which goes on, has ended.
+    /// A directory belongs to the network and the secret key with which it was created. That key is
+    /// `given`, or a random key if `given` is `None`. Reopening the directory returns the same key.
+    /// The directory is locked until the result is dropped.
     ///
     /// # Errors
-    /// [`StorageError::InUse`] where the directory is open already; [`StorageError::Foreign`] where it belongs
-    /// to another network or to another key than `given`, or what is there is no store; [`StorageError::Damaged`] where it is not
-    /// what was written; otherwise as the disk says.
+    /// - [`StorageError::InUse`] if the directory is already open.
+    /// - [`StorageError::Foreign`] if the directory belongs to another network or to a key other
+    ///   than `given`, or if its contents are not a store.
+    /// - [`StorageError::Damaged`] if the store is corrupt.
+    /// - Another variant if the disk returns an error.
+    ///
+    /// # Cancel safety
+    /// This method is not cancel safe. If the future is dropped, the operation continues, and the
+    /// directory may remain locked until it completes.
     fn open_store(
         &self,
         directory: PathBuf,
@@ -33,16 +36,17 @@ pub trait Stores: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<OpenStore, StorageError>>;
 }
 
-/// An open store, and whose it is.
+/// An open store and the key of its owner.
 #[doc(hidden)]
 pub struct OpenStore {
-    /// What is stored for the node's groups. Dropping it closes the store, which blocks.
+    /// The storage for the node's groups. Dropping it closes the store, which blocks.
     pub storage: Box<dyn Storage>,
-    /// The key that the store belongs to: the node's.
+    /// The secret key of the node that owns the store.
     pub secret_key: SecretKey,
-    /// The directory itself, for small files beside the store. While it is held the directory is open too.
+    /// The data directory, for small files alongside the store. The directory remains locked while
+    /// this handle exists.
     pub disk: Arc<dyn Disk>,
-    /// The directory was made by this opening.
+    /// Whether this call created the directory.
     pub is_new: bool,
 }
 

@@ -1,4 +1,5 @@
-//! Endpoints, connections and streams: QUIC's shape (RFC 9000), without its wire.
+//! Endpoints, connections and streams with the semantics of QUIC (RFC 9000), independent of its
+//! wire format.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,35 +12,40 @@ use smalti_base::wire::{Alpn, CloseCode, HostAddr, Side};
 
 use super::{BoxFuture, RelayPaths};
 
-/// How an endpoint is bound.
+/// The configuration for binding an [`Endpoint`].
 #[derive(Clone, Debug)]
 pub struct EndpointConfig {
-    /// The node's identity, proved in every handshake.
+    /// The key with which the node authenticates itself in every handshake.
     pub secret_key: SecretKey,
-    /// Where to listen; the first that can be bound is used. Empty: all interfaces, a free port.
+    /// The addresses to listen on. The first address that can be bound is used. If the list is
+    /// empty, the endpoint listens on a free port on all interfaces.
     pub addresses: Vec<SocketAddr>,
-    /// The protocols that may be dialled here. A dialer that offers none of them is refused in the
-    /// handshake.
+    /// The protocols that the endpoint accepts. The handshake fails if a dialer offers none of
+    /// them.
     pub protocols: Vec<Alpn>,
 }
 
-/// A node's one socket: it listens and dials, for all protocols.
+/// The socket of a node, which accepts and dials connections for all protocols.
 pub trait Endpoint: Send + Sync + 'static {
-    /// The addresses under which others may reach this endpoint. Unspecified addresses are expanded to
-    /// those of the machine's interfaces.
+    /// Returns the addresses at which peers may reach this endpoint. An unspecified address is
+    /// expanded to the addresses of the machine's interfaces.
     fn addresses(&self) -> Vec<SocketAddr>;
 
-    /// Completes when [`addresses`](Self::addresses) may have changed; never, where they cannot change.
+    /// Waits until [`addresses`](Self::addresses) may have changed. Never completes if the
+    /// addresses cannot change.
     fn addresses_changed(&self) -> BoxFuture<'_, ()>;
 
-    /// Connects to `peer` at one of `addresses` for `protocol`; without a peer, to whoever answers there.
+    /// Connects to `peer` at one of `addresses`, using `protocol`. If `peer` is `None`, any node
+    /// that responds is accepted.
     ///
-    /// When it succeeds, the peer has proved its key and speaks the protocol. It does not mean that the peer
-    /// has admitted this node: in TLS 1.3 the dialer is done first. A node that dials without naming a peer has to find out by
-    /// other means whether it is one of its own.
+    /// Success means that the peer has proved its key and supports the protocol. It does not mean
+    /// that the peer has admitted this node, because the dialer completes a TLS 1.3 handshake
+    /// first. If `peer` is `None`, the caller must verify by other means that the peer belongs to
+    /// its network.
     ///
     /// # Errors
-    /// [`DialError`]. It always ends: within the handshake timeout where nobody answers.
+    /// Returns a [`DialError`] if the peer is unreachable, has another id or rejects the handshake.
+    /// If no address responds, the dial fails within the handshake timeout.
     fn dial(
         &self,
         peer: Option<PeerId>,
@@ -47,8 +53,8 @@ pub trait Endpoint: Send + Sync + 'static {
         protocol: Alpn,
     ) -> BoxFuture<'_, Result<Arc<dyn Connection>, DialError>>;
 
-    /// The next connection that a peer has made to this endpoint, its handshake done; `None` once the
-    /// endpoint is closed.
+    /// Waits for the next incoming connection that has completed its handshake. Returns `None` once
+    /// the endpoint is closed.
     fn accept(&self) -> BoxFuture<'_, Option<Arc<dyn Connection>>>;
 
     /// Restricts all later connections until they are [admitted](Connection::admit): the peer may
@@ -60,34 +66,40 @@ pub trait Endpoint: Send + Sync + 'static {
         0
     }
 
-    /// Reaches peers through relays, and relays. `None`, as by default: the endpoint cannot.
+    /// Returns the interface for relayed paths, or `None` if the endpoint does not support relays.
+    /// The default implementation returns `None`.
     fn relay_paths(&self) -> Option<Arc<dyn RelayPaths>> {
         None
     }
 
-    /// Closes all connections with `code`, tells the peers, and completes when the socket is released.
+    /// Closes all connections with `code`, notifies the peers, and waits until the socket is
+    /// released.
     fn close(&self, code: CloseCode) -> BoxFuture<'_, ()>;
 }
 
-/// A connection to one peer for one protocol. Dropping all handles of it closes it.
+/// A connection to one peer for one protocol. The connection closes when its last handle is
+/// dropped.
 pub trait Connection: Send + Sync + 'static {
-    /// The peer, which has proved its key.
+    /// Returns the authenticated id of the peer.
     fn peer(&self) -> PeerId;
 
-    /// The protocol of the connection.
+    /// Returns the protocol of the connection.
     fn protocol(&self) -> Alpn;
 
-    /// Which end has dialled.
+    /// Returns this node's side of the connection.
     fn side(&self) -> Side;
 
-    /// Where the peer is now. It may change while the connection lives.
+    /// Returns the current address of the peer, which may change during the connection.
     fn remote_address(&self) -> SocketAddr;
 
-    /// The smoothed round-trip time of the path (RFC 9002, section 5.3).
+    /// Returns the smoothed round-trip time of the path (RFC 9002, section 5.3).
     fn rtt(&self) -> Duration;
 
-    /// For how long the streams of this connection may take no bytes although the peer reads them: the time in which the path, at its present rate,
-    /// carries all that the connection buffers. Default: zero, for a transport that makes room with each packet that is acknowledged.
+    /// Returns the time for which writes may block even though the peer is reading.
+    ///
+    /// This is the time that the path needs, at its current rate, to transmit all data that the
+    /// connection buffers. The default is zero, which suits a transport that frees buffer space
+    /// with each acknowledged packet.
     fn drain_time(&self) -> Duration {
         Duration::ZERO
     }
@@ -95,53 +107,57 @@ pub trait Connection: Send + Sync + 'static {
     /// Lifts the restrictions of [`Endpoint::require_admission`].
     fn admit(&self) {}
 
-    /// A number that has grown when it is asked again, if packets of the peer have arrived meanwhile.
+    /// Returns a counter that increases whenever packets arrive from the peer.
     fn received(&self) -> u64;
 
-    /// Opens a bidirectional stream. The peer learns of it with the first bytes. Waits while the peer's
-    /// limit of open streams is reached.
+    /// Opens a bidirectional stream. Waits while the peer's limit of open streams is reached.
+    ///
+    /// The peer learns of the stream when it receives the first bytes.
     ///
     /// # Errors
-    /// [`ConnectionError`] once the connection is closed.
+    /// Returns a [`ConnectionError`] if the connection is closed.
     fn open(&self) -> BoxFuture<'_, Result<BiStream, ConnectionError>>;
 
-    /// The next bidirectional stream that the peer has opened.
+    /// Waits for the next bidirectional stream that the peer opens.
     ///
     /// # Errors
-    /// [`ConnectionError`] once the connection is closed.
+    /// Returns a [`ConnectionError`] if the connection is closed.
     fn accept(&self) -> BoxFuture<'_, Result<BiStream, ConnectionError>>;
 
-    /// Sends `datagram` at most once, unordered; it may be lost.
+    /// Sends an unreliable datagram. Delivery is at-most-once and unordered.
     ///
     /// # Errors
-    /// [`SendDatagramError`] where it cannot be sent at all; nothing is sent then.
+    /// Returns a [`SendDatagramError`] if the datagram is too large, the peer does not support
+    /// datagrams, or the connection is closed. Nothing was sent.
     fn send_datagram(&self, datagram: Bytes) -> Result<(), SendDatagramError>;
 
-    /// The next datagram of the peer.
+    /// Waits for the next datagram from the peer.
     ///
     /// # Errors
-    /// [`ConnectionError`] once the connection is closed.
+    /// Returns a [`ConnectionError`] if the connection is closed.
     fn read_datagram(&self) -> BoxFuture<'_, Result<Bytes, ConnectionError>>;
 
-    /// 32 bytes that both ends of this connection, and nobody else, derive alike from `label` and
-    /// `context` (RFC 8446, section 7.5).
+    /// Derives 32 bytes of keying material from `label` and `context` (RFC 8446, section 7.5). Only
+    /// the two ends of this connection can derive the same bytes.
     ///
     /// # Errors
-    /// [`ConnectionError`] where the session cannot give them.
+    /// Returns a [`ConnectionError`] if the TLS session cannot export keying material.
     fn export_keying_material(
         &self,
         label: &[u8],
         context: &[u8],
     ) -> Result<[u8; 32], ConnectionError>;
 
-    /// Closes the connection at once: unsent and unread data is lost. The peer is shown `code` and
-    /// `reason`. Does nothing where it is closed already.
+    /// Closes the connection immediately, and sends `code` and `reason` to the peer.
+    ///
+    /// Unsent and unread data is lost. This method has no effect if the connection is already
+    /// closed.
     fn close(&self, code: CloseCode, reason: &str);
 
-    /// Why the connection was closed; `None` while it is open.
+    /// Returns the reason why the connection was closed, or `None` if it is open.
     fn close_reason(&self) -> Option<ConnectionError>;
 
-    /// Completes when the connection is closed, however that comes.
+    /// Waits until the connection is closed for any reason.
     fn closed(&self) -> BoxFuture<'_, ConnectionError>;
 }
 
@@ -150,49 +166,56 @@ pub type BiStream = (Box<dyn SendStream>, Box<dyn RecvStream>);
 
 /// The sending half of a stream. Dropping it without [`finish`](Self::finish) resets the stream.
 pub trait SendStream: Send + 'static {
-    /// Hands over whole chunks from the front of `chunks`, or the beginning of the first, without copying:
-    /// what was taken is removed from the slice's chunks (a chunk taken whole becomes empty).
+    /// Writes bytes from the front of `chunks` without copying, and returns their number.
     ///
-    /// Gives the number of bytes taken, at least one where any is given; pending while the peer's
-    /// flow-control window or the send buffer is full.
+    /// The written bytes are removed from the chunks, so a chunk that was written completely
+    /// becomes empty. At least one byte is written unless the input is empty. Returns
+    /// `Poll::Pending` while the peer's flow-control window or the send buffer is full.
     ///
     /// # Errors
-    /// [`StreamError`]: the stream takes nothing any more.
+    /// Returns a [`StreamError`] if the stream was stopped or closed, or if the connection was
+    /// lost.
     fn poll_write(
         &mut self,
         cx: &mut Context<'_>,
         chunks: &mut [Bytes],
     ) -> Poll<Result<usize, StreamError>>;
 
-    /// Says that no more follows. What was written is still delivered. Idempotent.
+    /// Signals the end of the stream. Data that was already written is still delivered. This method
+    /// is idempotent.
     fn finish(&mut self);
 
-    /// Abandons the stream: what was not delivered yet may never be.
+    /// Aborts the stream. Data that has not been delivered yet may be lost.
     fn reset(&mut self, code: CloseCode);
 
-    /// Completes when the peer wants no more of the stream (`Ok(code)` given with its stop), or, once
-    /// finished, when the peer has received all (`Ok(None)`).
+    /// Polls for the end of the stream.
+    ///
+    /// Returns `Ok(Some(code))` if the peer has stopped the stream, or `Ok(None)` if the stream is
+    /// finished and the peer has received all data.
     ///
     /// # Errors
-    /// [`StreamError`] where the connection is lost first.
+    /// Returns a [`StreamError`] if the connection is lost first.
     fn poll_stopped(
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<CloseCode>, StreamError>>;
 }
 
-/// The receiving half of a stream. Dropping it stops the stream: the peer's writes fail.
+/// The receiving half of a stream. Dropping it stops the stream, so that the peer's writes fail.
 pub trait RecvStream: Send + 'static {
-    /// Appends what has arrived, in order and without copying, to `chunks`: at least one chunk, and not
-    /// more than about `limit` bytes. Gives the number of bytes appended, or `None` at the end of the stream.
+    /// Appends received data to `chunks`, in order and without copying.
     ///
-    /// What is not read holds the peer back: there is no buffer beyond the flow-control window.
+    /// Appends at least one chunk and at most approximately `limit` bytes. Returns the number of
+    /// appended bytes, or `None` at the end of the stream.
+    ///
+    /// Unread data applies backpressure to the peer, because nothing is buffered beyond the
+    /// flow-control window.
     ///
     /// A stream that has arrived completely can be read to its end even after the connection has
     /// closed. A sender may therefore close the connection once the stream is acknowledged.
     ///
     /// # Errors
-    /// [`StreamError`]: nothing more will arrive.
+    /// Returns a [`StreamError`] if the stream was reset or closed, or if the connection was lost.
     fn poll_read(
         &mut self,
         cx: &mut Context<'_>,
@@ -200,65 +223,66 @@ pub trait RecvStream: Send + 'static {
         limit: usize,
     ) -> Poll<Result<Option<usize>, StreamError>>;
 
-    /// Tells the peer to send no more.
+    /// Requests that the peer stop sending.
     fn stop(&mut self, code: CloseCode);
 }
 
-/// An endpoint cannot be bound.
+/// The error returned if an endpoint cannot be bound.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BindError {
-    /// None of the addresses can be listened on.
+    /// None of the addresses can be bound.
     #[error("cannot listen on {address}: {reason}")]
     Address {
         /// The last address tried.
         address: SocketAddr,
-        /// What the operating system said.
+        /// The error message of the operating system.
         reason: Arc<str>,
     },
-    /// The configuration cannot be used, for example a key that the TLS provider refuses.
+    /// The configuration is invalid, for example because the TLS provider rejects the key.
     #[error("the endpoint cannot be configured: {0}")]
     Configuration(Arc<str>),
 }
 
-/// A peer cannot be reached, or refuses the connection.
+/// The error returned if a peer is unreachable or rejects a connection.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DialError {
     /// No address of the peer is known.
     #[error("no address of {} is known", whom(peer.as_ref()))]
     NoAddress {
-        /// The peer to dial; `None`: any that answers.
+        /// The dialed peer, or `None` if any peer was acceptable.
         peer: Option<PeerId>,
     },
-    /// The name of the peer's host cannot be resolved, and no other address of the peer is known.
+    /// The peer's host name cannot be resolved, and no other address of the peer is known.
     #[error("the host name of {host} cannot be resolved: {reason}")]
     Unresolved {
         /// The host and port.
         host: HostAddr,
-        /// What the resolver said.
+        /// The error message of the resolver.
         reason: Arc<str>,
     },
-    /// Nobody answers at any of the peer's addresses.
+    /// None of the peer's addresses responded.
     #[error("{} does not answer at {addresses:?}", whom(peer.as_ref()))]
     Unreachable {
-        /// The peer to dial; `None`: any that answers.
+        /// The dialed peer, or `None` if any peer was acceptable.
         peer: Option<PeerId>,
-        /// Where it was tried.
+        /// The addresses that were tried.
         addresses: Vec<SocketAddr>,
     },
-    /// Somebody answers there, but it is not this peer.
-    #[error("whoever answers at {address} is not peer {peer}")]
+    /// A node with a different id responded.
+    #[error("the node at {address} is not peer {peer}")]
     WrongPeer {
-        /// The peer to dial.
+        /// The dialed peer.
         peer: PeerId,
-        /// Where another answered.
+        /// The address at which the other node responded.
         address: SocketAddr,
     },
-    /// The peer does not speak the protocol (close code 100; in TLS the alert `no_application_protocol`).
-    #[error("{} does not speak {protocol}", whom(peer.as_ref()))]
+    /// The peer does not support the protocol (close code 100, or the TLS alert
+    /// `no_application_protocol`).
+    #[error("{} does not support protocol {protocol}", whom(peer.as_ref()))]
     WrongAlpn {
-        /// The peer to dial; `None`: any that answers.
+        /// The dialed peer, or `None` if any peer was acceptable.
         peer: Option<PeerId>,
         /// The protocol that was offered.
         protocol: Alpn,
@@ -266,85 +290,85 @@ pub enum DialError {
     /// The connection ended during the handshake.
     #[error("the handshake with {} failed: {error}", whom(peer.as_ref()))]
     Handshake {
-        /// The peer to dial; `None`: any that answers.
+        /// The dialed peer, or `None` if any peer was acceptable.
         peer: Option<PeerId>,
-        /// How it ended.
+        /// The reason why the connection ended.
         error: ConnectionError,
     },
-    /// This node's own endpoint is closed.
+    /// The local endpoint is closed.
     #[error("this node's endpoint is closed")]
     EndpointClosed,
 }
 
-/// The peer that a dial was for, in words.
+/// Describes the target of a dial for an error message.
 fn whom(peer: Option<&PeerId>) -> String {
     peer.map_or_else(
-        || "a peer of any id".to_owned(),
+        || "the peer".to_owned(),
         |peer| format!("peer {peer}"),
     )
 }
 
-/// How a connection ended.
+/// The reason why a connection ended.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectionError {
-    /// The peer has closed it.
+    /// The peer closed the connection.
     #[error("closed by the peer: {code}{}{reason}", if reason.is_empty() { "" } else { ": " })]
     ClosedByPeer {
-        /// The peer's code.
+        /// The peer's close code.
         code: CloseCode,
-        /// The peer's words, at most a few hundred bytes.
+        /// The peer's reason, which has at most a few hundred bytes.
         reason: Arc<str>,
     },
-    /// This node has closed it.
+    /// This node closed the connection.
     #[error("closed by this node: {code}")]
     ClosedLocally {
-        /// The code that was given to the peer, where it is known.
+        /// The code that was sent to the peer, if it is known.
         code: CloseCode,
     },
-    /// Nothing was heard of the peer for the idle timeout.
-    #[error("nothing heard of the peer for the idle timeout")]
+    /// No packet arrived from the peer within the idle timeout.
+    #[error("no packet received from the peer within the idle timeout")]
     TimedOut,
     /// The peer has restarted and does not know the connection.
     #[error("the peer has lost the connection's state, as after a restart")]
     Reset,
-    /// The peer or the network breaks the transport protocol.
+    /// The peer or the network violated the transport protocol.
     #[error("transport error: {0}")]
     Transport(Arc<str>),
 }
 
-/// A stream takes or gives nothing any more.
+/// The error returned if a stream can no longer be read or written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum StreamError {
-    /// The peer wants no more of it.
+    /// The peer has stopped reading the stream.
     #[error("stopped by the peer: {0}")]
     Stopped(CloseCode),
-    /// The peer has abandoned it.
+    /// The peer has aborted the stream.
     #[error("reset by the peer: {0}")]
     Reset(CloseCode),
-    /// This node has finished, reset or stopped it.
+    /// This node has finished, reset or stopped the stream.
     #[error("the stream is closed on this side")]
     Closed,
-    /// Its connection is gone.
+    /// The connection was lost.
     #[error("connection lost: {0}")]
     Connection(#[from] ConnectionError),
 }
 
-/// A datagram cannot be sent.
+/// The error returned if a datagram cannot be sent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SendDatagramError {
-    /// It is longer than the path takes at present.
-    #[error("a datagram of {len} bytes is longer than the {max} bytes that the path takes")]
+    /// The datagram exceeds the current maximum size of the path.
+    #[error("a datagram of {len} bytes exceeds the path's maximum of {max} bytes")]
     TooLarge {
-        /// Its length in bytes.
+        /// The length of the datagram in bytes.
         len: usize,
-        /// The longest at present, in bytes.
+        /// The current maximum length in bytes.
         max: usize,
     },
-    /// The peer takes no datagrams.
-    #[error("the peer takes no datagrams")]
+    /// The peer does not support datagrams.
+    #[error("the peer does not support datagrams")]
     Unsupported,
     /// The connection is closed.
     #[error("connection lost: {0}")]

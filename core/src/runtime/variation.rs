@@ -5,9 +5,9 @@ use smalti_consensus::Config;
 
 /// Replacements for default settings that would hide rare code paths from a short test.
 ///
-/// For example, a group takes its first snapshot after 16,384 log entries, so a test with 100 writes
-/// would never restore one. The simulator derives a variation from its seed. A field that is `None`
-/// keeps the production default, and a variation never replaces a non-default value that the
+/// For example, a group takes its first snapshot after 16,384 log entries, so a test with 100
+/// writes would never restore one. The simulator derives a variation from its seed. A field that is
+/// `None` keeps the production default, and a variation never replaces a non-default value that the
 /// application has set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]

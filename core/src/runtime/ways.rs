@@ -1,25 +1,30 @@
-//! Ways to peers that cannot be dialled at an address of theirs.
+//! Relayed paths to peers that cannot be dialed directly.
 //!
-//! A peer behind a router that translates addresses (NAT) can be reached through a *relay*: a node that both ends have reached, and that sends their packets on. The
-//! transport gives such a peer a made-up address, by which connections are made as ever. Beneath them it looks for a straight way, and takes the one through the
-//! relay again where that goes silent.
+//! A peer behind a NAT can be reached through a *relay*, which is a node that both peers are
+//! connected to and that forwards their packets. The transport assigns such a peer a virtual
+//! address, which is dialed like any other address. The transport then attempts hole punching to
+//! find a direct path, and falls back to the relay if the direct path stops responding.
 
 use std::net::SocketAddr;
 
 use smalti_discovery::paths::{RelayedPath, Route};
 
-/// A transport that can reach peers through relays, and relay.
+/// A transport that can connect through relays and act as a relay.
 pub trait RelayPaths: Send + Sync {
-    /// Takes note of a way. Gives the made-up address that stands for the peer for as long as the two are connected, and a minute longer.
+    /// Registers a relayed path, and returns the virtual address of the peer. The address remains
+    /// valid while the nodes are connected, and for one minute afterwards.
     fn open(&self, way: RelayedPath) -> SocketAddr;
 
-    /// Relays between two addresses, until nothing has come for a minute: packets of the first route go from the first to the second, and those of the
-    /// second back. Gives whether there is room for that.
+    /// Forwards packets between two addresses until they have been idle for one minute.
+    ///
+    /// Packets on the first route are forwarded from the first address to the second, and packets
+    /// on the second route in the opposite direction. Returns `false` if the relay is at capacity.
     fn relay(&self, routes: [Route; 2], ends: [SocketAddr; 2]) -> bool;
 
-    /// Where the peer is reached straight that `address` stands for; `None` while that goes through the relay.
+    /// Returns the direct address of the peer with the virtual address `address`, or `None` while
+    /// its packets are relayed.
     fn direct_address(&self, address: SocketAddr) -> Option<SocketAddr>;
 
-    /// A node that was relayed for has moved from one address to another.
+    /// Updates the address of a node whose packets this node relays.
     fn moved(&self, from: SocketAddr, to: SocketAddr);
 }

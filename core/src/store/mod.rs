@@ -1,12 +1,12 @@
-//! The node's store, between the disk and all groups of the node.
+//! The durable store that all groups of a node share.
 //!
-//! Groups put what they want written into one queue. A round takes all that is there, writes it, and makes it
-//! durable by one sync, on a thread where that may block, while the queue fills again: the busier the groups, the
-//! more of them each sync serves.
+//! The store implements group commit. All groups submit their writes to one queue. Each *round*
+//! takes the queued writes, executes them on a blocking thread and makes them durable with one
+//! sync. The queue refills in the meantime, so each sync covers more writes as the load increases.
 //!
-//! What has failed once is closed for good. What the disk holds is then unknown, and a second try that
-//! succeeds proves nothing about the first, so nothing may be promised any more: every group is told, and
-//! stops until the node is started again.
+//! The first failure closes the store permanently. The contents of the disk are then unknown, and a
+//! successful retry would not prove that the earlier writes are durable, so no further write may be
+//! acknowledged. Every group is notified and stops until the node restarts.
 
 mod round;
 #[cfg(test)]
@@ -27,27 +27,31 @@ use self::write_queue::{Request, WriteQueue};
 use super::meters::HistogramSnapshot;
 use crate::task::Tasks;
 
-/// Told after each sync of the last write that is durable, and of those before it with it, or once of the
-/// failure that has closed the store. It must neither block nor ask anything of the store.
+/// A callback that receives a group's last durable write after each sync, which implies that all
+/// earlier writes are durable. If the store fails, it is called once with the error. It must not
+/// block or call the store.
 pub(crate) type Done = Box<dyn Fn(Result<WriteId, StorageError>) + Send + Sync>;
 
-/// The node's store. A clone is the same.
+/// A cloneable handle to the node's store.
 ///
-/// The queue has no bound of its own, and needs none: what a machine may have handed over and not been told
-/// of is bounded by its protocol. A leader takes no command while too many entries or bytes are not both
-/// committed and durable; a follower acknowledges what is durable alone, and is sent a few appends beyond
-/// that; catching up stops while the disk is behind; snapshots are saved chunk by chunk, each after the one
-/// before. Commands and chunks are shared with the machine's own log, so that a queued write is small.
+/// The queue needs no limit, because each protocol bounds its unacknowledged writes:
+///
+/// - A leader rejects commands while too many entries or bytes are not both committed and durable.
+/// - A follower acknowledges only durable entries, and receives only a few appends beyond them.
+/// - Catch-up pauses while the disk is behind.
+/// - Snapshots are saved one chunk at a time.
+///
+/// A queued write is small, because it shares its commands and chunks with the in-memory log.
 #[derive(Clone)]
 pub(crate) struct Store {
     write_queue: Arc<Handle>,
-    /// How often a group was opened.
+    /// The number of calls to `open`, which is the number of the next handle.
     opened: Arc<AtomicU64>,
 }
 
 impl Store {
-    /// A store that is closed when [`close`](Self::close) is called or all handles are dropped. `tasks` have not
-    /// ended before.
+    /// Creates a store that stays open until [`close`](Self::close) is called or all handles are
+    /// dropped. The store counts as a running task of `tasks` until then.
     pub(crate) fn new(tasks: &Tasks, storage: Box<dyn Storage>) -> Self {
         Self {
             write_queue: Arc::new(Handle(WriteQueue::new(tasks, storage))),
@@ -55,14 +59,17 @@ impl Store {
         }
     }
 
-    /// Opens `group`, and gives what is stored of it. `done` is called for its writes until the handle is
-    /// dropped, and may be called once more for what is under way then.
+    /// Opens `group` and returns its stored state.
     ///
-    /// Cancellation safe: the group is closed again.
+    /// `done` is called for the group's writes until the handle is dropped, and possibly once more
+    /// for writes that are in flight at that time.
     ///
     /// # Errors
-    /// Where it cannot be read, which closes the store; where the group is open already, which does not;
-    /// [`StorageError::Closed`] where the store is closed.
+    /// Fails if the state cannot be read, which closes the store, or if the group is already open,
+    /// which does not. Returns [`StorageError::Closed`] if the store is closed.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe. If the future is dropped, the group is closed again.
     pub(crate) async fn open(
         &self,
         group: GroupId,
@@ -84,24 +91,25 @@ impl Store {
         Ok((handle, found))
     }
 
-    /// How long it took to make writes durable, from when they were begun.
+    /// Returns the latency of the rounds that made writes durable, excluding the time in the queue.
     pub(crate) fn writes(&self) -> HistogramSnapshot {
         self.write_queue.0.writes()
     }
 
-    /// Makes durable all that is queued, and closes the store well. Completes when that is done. Groups that
-    /// are still open are told that the store is closed.
+    /// Makes all queued writes durable, and waits until the store is closed. Groups that are still
+    /// open are notified.
     ///
-    /// Cancellation safe: the closing goes on.
+    /// # Cancel safety
+    /// This method is cancel safe. The store continues to close if the future is dropped.
     pub(crate) async fn close(&self) {
         let (reply, closed) = oneshot::channel();
         self.write_queue.0.request(Request::Close(Some(reply)));
-        // There is no answer where it was closed before.
+        // There is no reply if the store was already closed.
         let _ = closed.await;
     }
 }
 
-/// What all handles have in common: when the last one is gone the store is closed.
+/// The state that all handles share. Dropping it closes the store.
 struct Handle(Arc<WriteQueue>);
 
 impl Drop for Handle {
@@ -110,8 +118,8 @@ impl Drop for Handle {
     }
 }
 
-/// What one group may do with the store. When it is dropped the group is closed; what it has written before
-/// is carried out all the same.
+/// One group's handle to the store. Dropping it closes the group, but queued writes are still
+/// executed.
 pub(crate) struct GroupStore {
     group: GroupId,
     number: u64,
@@ -119,7 +127,7 @@ pub(crate) struct GroupStore {
 }
 
 impl GroupStore {
-    /// Queues a write. Writes are carried out in the order of the calls.
+    /// Queues a write. Writes are executed in the order of the calls.
     pub(crate) fn write(&self, id: WriteId, write: Box<Write>) {
         self.request(Request::Do(Job::Write {
             group: self.group,
@@ -129,12 +137,14 @@ impl GroupStore {
         }));
     }
 
-    /// Forgets all of the group, for good. Completes when that is durable.
-    ///
-    /// Cancellation safe: the forgetting goes on.
+    /// Permanently deletes the group's data, and waits until the deletion is durable.
     ///
     /// # Errors
-    /// Where it cannot be made durable, which closes the store; [`StorageError::Closed`] where it is closed.
+    /// Fails if the deletion cannot be made durable, which closes the store. Returns
+    /// [`StorageError::Closed`] if the store is closed.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe. The deletion continues if the future is dropped.
     pub(crate) async fn forget(self) -> Result<(), StorageError> {
         let (reply, forgotten) = oneshot::channel();
         self.request(Request::Do(Job::Forget {
@@ -144,7 +154,7 @@ impl GroupStore {
         forgotten.await.unwrap_or(Err(StorageError::Closed))
     }
 
-    /// Where the store is closed the group has been told so, and nothing is promised any more.
+    /// Queues a request. A closed store drops the request, and has already notified the group.
     fn request(&self, request: Request) {
         self.write_queue.0.request(request);
     }

@@ -1,4 +1,4 @@
-//! One round: all that is queued, and one sync.
+//! Executes one round, which is a batch of jobs followed by one sync.
 
 use std::sync::Arc;
 
@@ -9,29 +9,29 @@ use tokio::sync::oneshot;
 use super::write_queue::WriteQueue;
 use crate::runtime::BlockingWork;
 
-/// Where an answer goes.
+/// The channel for the result of a job.
 pub(super) type Reply<T> = oneshot::Sender<Result<T, StorageError>>;
 
-/// Something to do with the storage, and afterwards what came of it.
+/// A storage operation, which also holds its result after it has run.
 pub(super) enum Job {
-    /// Reads what is there of a group.
+    /// Reads the stored state of a group.
     Load {
         group: GroupId,
         found: Box<Option<Recovered>>,
         reply: Reply<Option<Recovered>>,
     },
-    /// Writes. The write is taken out.
+    /// Executes a write, which is moved out of the job.
     Write {
         group: GroupId,
         number: u64,
         id: WriteId,
         write: Box<Write>,
     },
-    /// Forgets a group.
+    /// Deletes the data of a group.
     Forget { group: GroupId, reply: Reply<()> },
 }
 
-/// One round, and then its end, which `write_queue` is told of.
+/// Returns blocking work that runs one round and then reports the result to `write_queue`.
 pub(super) fn round(
     write_queue: Arc<WriteQueue>,
     mut storage: Box<dyn Storage>,
@@ -44,7 +44,8 @@ pub(super) fn round(
     })
 }
 
-/// Closes the storage, where it is not lost, and tells `write_queue`.
+/// Returns blocking work that closes the storage, unless it was lost, and then notifies
+/// `write_queue`.
 pub(super) fn close(
     write_queue: Arc<WriteQueue>,
     storage: Option<Box<dyn Storage>>,
@@ -56,8 +57,8 @@ pub(super) fn close(
     })
 }
 
-/// Work that has not come to its end. Where it never does, the code that writes has panicked, or the runtime has
-/// ended: the write queue learns of that too.
+/// Notifies the write queue if blocking work is dropped before it completes, which happens if the
+/// storage panics or the runtime shuts down.
 struct UnderWay(Option<Arc<WriteQueue>>);
 
 impl UnderWay {
@@ -76,7 +77,8 @@ impl Drop for UnderWay {
     }
 }
 
-/// Does the jobs in order, up to the first that fails, and makes durable what they have written. Blocks.
+/// Runs the jobs in order until one fails, and syncs if all succeed and any has changed the
+/// storage. Blocks.
 fn carry_out(storage: &mut dyn Storage, jobs: &mut [Job]) -> Result<(), StorageError> {
     let mut has_changed = false;
     for job in jobs {

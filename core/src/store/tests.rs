@@ -1,4 +1,4 @@
-//! The store on a storage that notes what it is asked, and fails when it is told to.
+//! Tests of the store, using a mock storage that records calls and injects failures.
 
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -17,12 +17,12 @@ use crate::runtime::{
     Spawner, Stores, Transport,
 };
 
-/// A runtime without a world: its tasks go on when they are asked to, and its disk never makes wait.
+/// A runtime without a network or disk latency, whose tasks run only when the test polls them.
 #[derive(Default)]
 struct ByHand(Mutex<Vec<BoxFuture<'static, ()>>>);
 
 impl ByHand {
-    /// Lets all tasks go on as far as they get.
+    /// Polls each task once.
     fn turn(&self) {
         let mut tasks = std::mem::take(&mut *self.0.lock().unwrap());
         let mut context = Context::from_waker(Waker::noop());
@@ -38,7 +38,7 @@ impl Spawner for ByHand {
 
     fn blocking(&self, name: &'static str, work: BlockingWork) {
         let task = async move {
-            // As in production a panic ends the work alone.
+            // As in production, a panic ends only this job.
             let _ = catch_unwind(AssertUnwindSafe(|| work()()));
         };
         self.spawn(name, Box::pin(task));
@@ -83,7 +83,7 @@ impl Stores for ByHand {
     }
 }
 
-/// Notes calls; fails or panics at the one that it is told to.
+/// A storage that records its calls, and fails or panics at the configured call.
 struct Scripted {
     log: Arc<Mutex<Vec<String>>>,
     fails_at: Option<&'static str>,
@@ -133,7 +133,7 @@ fn name(group: &GroupId) -> &'static str {
         .unwrap()
 }
 
-/// What is stored of group a.
+/// Returns the stored state of group `a`.
 fn found() -> Recovered {
     Recovered {
         hard_state: hard_state(1),
@@ -161,7 +161,7 @@ fn broken() -> StorageError {
     }
 }
 
-/// A write that can be told from others.
+/// Returns a write that is identified by `boot`.
 fn write(boot: u64) -> Box<Write> {
     Box::new(Write {
         hard_state: Some(hard_state(boot)),
@@ -169,7 +169,7 @@ fn write(boot: u64) -> Box<Write> {
     })
 }
 
-/// The store under test, and all that has happened.
+/// The store under test, and the log of its calls and callbacks.
 struct Bench {
     runtime: Arc<ByHand>,
     tasks: Tasks,
@@ -200,7 +200,8 @@ impl Bench {
         }
     }
 
-    /// The output of `future`, which needs no more than two rounds: one may be under way.
+    /// Runs `future` to completion. It may need two rounds, because one round may already be in
+    /// flight.
     fn wait<T>(&self, future: impl Future<Output = T>) -> T {
         let mut future = pin!(future);
         let mut context = Context::from_waker(Waker::noop());
@@ -225,17 +226,17 @@ impl Bench {
         self.wait(self.store.open(GroupId::from(group), done))
     }
 
-    /// Opens a group that is new.
+    /// Opens a group and discards its stored state.
     fn opened(&self, group: &'static str) -> GroupStore {
         self.open(group).unwrap().0
     }
 
-    /// What has happened since this was last asked.
+    /// Returns the log entries since the previous call.
     fn log(&self) -> Vec<String> {
         std::mem::take(&mut *self.log.lock().unwrap())
     }
 
-    /// What one round does.
+    /// Runs one round and returns its log entries.
     fn round(&self) -> Vec<String> {
         self.runtime.turn();
         self.log()
@@ -248,7 +249,7 @@ fn one_sync_serves_all_groups_and_each_is_told_of_its_last_write() {
     let (a, b, _c) = (bench.opened("a"), bench.opened("b"), bench.opened("c"));
     assert_eq!(bench.log(), ["load a", "load b", "load c"]);
     a.write(WriteId(1), write(11));
-    // Nothing was under way, so this one did not wait for company.
+    // The store was idle, so the first write started a round on its own.
     b.write(WriteId(1), write(21));
     a.write(WriteId(2), write(12));
     a.write(WriteId(3), write(13));
@@ -265,7 +266,7 @@ fn one_sync_serves_all_groups_and_each_is_told_of_its_last_write() {
     assert_eq!(
         bench.round(),
         [""; 0],
-        "nothing waits, so nothing is synced"
+        "an empty queue must not cause a sync"
     );
     b.write(WriteId(2), write(22));
     assert_eq!(bench.round(), ["write 22 of b", "sync", "b: 2 durable"]);
@@ -285,7 +286,7 @@ fn a_group_finds_what_is_stored_of_it_and_is_open_once() {
     drop(a);
     assert!(
         bench.open("a").is_ok(),
-        "it was closed, and the store was not"
+        "dropping a group must not close the store"
     );
 }
 
@@ -349,10 +350,10 @@ fn a_failure_is_told_to_every_group_and_closes_the_store_for_good() {
 
         a.write(WriteId(3), write(13));
         b.write(WriteId(1), write(21));
-        assert_eq!(bench.round(), [""; 0], "{fails_at}: nothing is tried again");
+        assert_eq!(bench.round(), [""; 0], "{fails_at}: writes must not be retried");
         assert_eq!(bench.open("c").map(drop), Err(StorageError::Closed));
         assert_eq!(bench.wait(b.forget()), Err(StorageError::Closed));
-        assert_eq!(bench.log(), [""; 0], "{fails_at}: nor anything else");
+        assert_eq!(bench.log(), [""; 0], "{fails_at}: the storage must not be called");
         bench.wait(bench.store.close());
         assert_eq!(bench.log(), ["closed"], "{fails_at}");
     }
@@ -435,7 +436,7 @@ fn a_store_that_nobody_has_is_closed_once_all_is_durable() {
         log,
     } = bench;
     drop(store);
-    // The write, and then the closing.
+    // One turn executes the write, and the next closes the store.
     runtime.turn();
     runtime.turn();
     let log = log.lock().unwrap().clone();

@@ -1,14 +1,14 @@
-//! Small files of text in a node's data directory, which operators can look at.
+//! Small human-readable files in a node's data directory.
 
 use std::io;
 use std::sync::Arc;
 
 use crate::runtime::{Disk, Runtime, run_blocking};
 
-/// A longer file is none of ours.
+/// The maximum length of a text file. Smalti never writes a longer one.
 const LEN_MAX: u64 = 128 * 1_024;
 
-/// The text of the file `name`; none where there is no such file, or none that can be read.
+/// Reads the file `name`. Returns an empty string if the file is missing or unreadable.
 pub(crate) async fn read(runtime: &dyn Runtime, disk: Arc<dyn Disk>, name: &'static str) -> String {
     let reading = run_blocking(runtime, "read file", move || read_text(&*disk, name));
     match reading.await {
@@ -22,8 +22,8 @@ pub(crate) async fn read(runtime: &dyn Runtime, disk: Arc<dyn Disk>, name: &'sta
     }
 }
 
-/// Puts `text` in the place of what the file `name` has had. Gives whether that went well, and warns where it did not: after a crash the file has one
-/// or the other.
+/// Atomically replaces the contents of the file `name` with `text`. Logs a warning and returns
+/// `false` if the write fails.
 pub(crate) async fn write(
     runtime: &dyn Runtime,
     disk: Arc<dyn Disk>,
@@ -64,7 +64,7 @@ pub(crate) fn read_bytes(disk: &dyn Disk, name: &str, len_max: u64) -> io::Resul
 pub(crate) fn replace(disk: &dyn Disk, name: &str, bytes: &[u8]) -> io::Result<()> {
     let unfinished = format!("{name}.new");
     match disk.remove(&unfinished) {
-        // An earlier attempt may have left it.
+        // An earlier attempt may have left the temporary file behind.
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }

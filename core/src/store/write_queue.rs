@@ -1,8 +1,8 @@
-//! The write queue: what waits for the storage, and who is told what has become of it.
+//! The queue of pending storage requests.
 //!
-//! It has no task of its own. A request that comes while the storage is idle sends a round off with it, and
-//! each round sends off the next one at its end. So a write waits for two threads to wake and no more: the one
-//! that may block, and the group's.
+//! The queue has no dedicated task. A request that arrives while the storage is idle starts a
+//! round, and each round starts the next one when it completes. A write therefore requires only two
+//! thread wake-ups: the blocking thread and the group's thread.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -20,10 +20,11 @@ use crate::runtime::Runtime;
 use crate::task::Tasks;
 use crate::task::tasks::Running;
 
-/// Requests that one sync serves, at most, so that a long queue cannot keep those who wait from being told.
+/// The maximum number of jobs per sync, so that a long queue cannot delay acknowledgements
+/// indefinitely.
 const ROUND_MAX: usize = 1_024;
 
-/// What is asked of the store.
+/// A request to the store.
 pub(super) enum Request {
     Open {
         group: GroupId,
@@ -31,19 +32,19 @@ pub(super) enum Request {
         done: Done,
         reply: Reply<Option<Recovered>>,
     },
-    /// Anything else with the storage.
+    /// Runs a write or a deletion.
     Do(Job),
-    /// The handle of this number is gone.
+    /// Reports that the handle with this number was dropped.
     Release { number: u64 },
-    /// The caller that closes it need not wait for it.
+    /// Closes the store. The sender, if any, is notified on completion.
     Close(Option<oneshot::Sender<()>>),
 }
 
-/// Done once the lock is free: whom it wakes may belong to any executor, which may do anything then and there, and come back
-/// here too.
+/// A notification that runs after the lock is released. It may wake a task of any executor, which
+/// may run arbitrary code inline and re-enter the queue.
 type Answer = Box<dyn FnOnce() + Send>;
 
-/// See the module.
+/// Batches the requests of all groups into rounds. See the [module](self) documentation.
 pub(super) struct WriteQueue {
     runtime: Arc<dyn Runtime>,
     state: Mutex<State>,
@@ -55,38 +56,37 @@ struct State {
     queue: VecDeque<Request>,
     storage: Place,
     has_failed: bool,
-    /// By the number of their handles.
+    /// The open groups, by handle number.
     open: BTreeMap<u64, Open>,
     answers: Vec<Answer>,
-    /// The caller that has had it closed.
+    /// Notifies the caller that requested the close.
     closer: Option<oneshot::Sender<()>>,
-    /// The node waits for it to be closed.
+    /// Makes the node's shutdown wait until the store is closed.
     running: Option<Running>,
-    /// When the latest round began.
+    /// The start time of the latest round.
     begun: Instant,
 }
 
-/// Where the storage is.
+/// The state of the storage.
 enum Place {
-    /// Nothing is done with it. One that has failed stays: as long as the node runs, nobody else is to have
-    /// its directory.
+    /// The storage is idle. A failed storage is retained, so that its directory stays locked while
+    /// the node runs.
     Here(Box<dyn Storage>),
-    /// A round is under way.
+    /// A running round owns the storage.
     Away,
-    /// Lost with a round that did not come to its end.
+    /// The storage was dropped by a round that did not complete.
     Lost,
-    /// It is being closed. What is asked meanwhile is answered when that is done.
+    /// The storage is being closed. New requests are answered when that is complete.
     Closing,
     Closed,
 }
 
-/// A group that is open.
 struct Open {
     group: GroupId,
     done: Done,
 }
 
-/// What is to be done next.
+/// The next blocking operation.
 enum Next {
     Round(Box<dyn Storage>, Vec<Job>),
     Close(Option<Box<dyn Storage>>),
@@ -111,7 +111,8 @@ impl WriteQueue {
         })
     }
 
-    /// Queues a request. Where the store is closed it is dropped, which answers it.
+    /// Queues a request. If the store is closed, the request is dropped, which closes its reply
+    /// channel.
     pub(super) fn request(self: &Arc<Self>, request: Request) {
         self.turn(|state| match state.storage {
             Place::Closed => state.answers.push(Box::new(|| drop(request))),
@@ -119,7 +120,7 @@ impl WriteQueue {
         });
     }
 
-    /// A round is over.
+    /// Handles the completion of a round.
     pub(super) fn ended(
         self: &Arc<Self>,
         storage: Box<dyn Storage>,
@@ -156,12 +157,12 @@ impl WriteQueue {
         self.round_started.notified().await;
     }
 
-    /// The storage is closed.
+    /// Records that the storage has been closed.
     pub(super) fn closed(self: &Arc<Self>) {
         self.turn(State::closed);
     }
 
-    /// Work with the storage did not come to its end, and the storage is gone with it.
+    /// Records that blocking work was dropped, together with the storage, before it completed.
     pub(super) fn lost(self: &Arc<Self>) {
         self.turn(|state| {
             if matches!(state.storage, Place::Closing) {
@@ -170,12 +171,12 @@ impl WriteQueue {
             state.storage = Place::Lost;
             state.fail(&StorageError::Disk {
                 doing: "writing to the store",
-                cause: "the code that writes has panicked, or was ended".to_owned(),
+                cause: "the storage panicked or the runtime shut down".to_owned(),
             });
         });
     }
 
-    /// Changes something, begins what can begin then, and answers those who wait, in this order.
+    /// Applies `change`, starts the next operation if possible, and then sends the pending replies.
     fn turn(self: &Arc<Self>, change: impl FnOnce(&mut State)) {
         let (next, answers) = {
             let mut state = self.lock();
@@ -186,7 +187,8 @@ impl WriteQueue {
             }
             (next, std::mem::take(&mut state.answers))
         };
-        // Not under the lock: work that the runtime refuses is dropped at once, and comes back here.
+        // The lock must be released here. If the runtime rejects the work, it drops the work
+        // immediately, which re-enters this method.
         match next {
             Some(Next::Round(storage, jobs)) => {
                 self.round_started.notify_one();
@@ -204,14 +206,14 @@ impl WriteQueue {
         }
     }
 
-    /// No code that can panic while it holds the lock leaves the state half changed.
+    /// Ignores poisoning, because no panic under the lock leaves the state inconsistent.
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().ignore_poison()
     }
 }
 
 impl State {
-    /// What can begin now of all that is queued.
+    /// Returns the next operation that can start.
     fn next(&mut self) -> Option<Next> {
         match self.storage {
             Place::Here(_) | Place::Lost => {}
@@ -235,16 +237,16 @@ impl State {
         match std::mem::replace(&mut self.storage, Place::Away) {
             Place::Here(storage) => Some(Next::Round(storage, jobs)),
             Place::Away | Place::Lost | Place::Closing | Place::Closed => {
-                unreachable!("there is nothing to do without the storage")
+                unreachable!("jobs are created only while the storage is idle")
             }
         }
     }
 
-    /// What is to be done for a request, if it is anything with the storage.
+    /// Processes a request, and returns a job if the request requires the storage.
     fn job(&mut self, request: Request) -> Option<Job> {
         match request {
             Request::Open { .. } | Request::Do(_) if self.has_failed => {
-                // The caller that waits for it learns by that that the store is closed.
+                // Dropping the reply channel tells the caller that the store is closed.
                 self.answers.push(Box::new(|| drop(request)));
                 None
             }
@@ -256,7 +258,7 @@ impl State {
             } => {
                 if self.open.values().any(|open| open.group == group) {
                     let how = format!("group {group} is open twice");
-                    self.answer(reply, Err(StorageError::Contradiction { how }));
+                    self.reply_with(reply, Err(StorageError::Contradiction { how }));
                     return None;
                 }
                 self.open.insert(number, Open { group, done });
@@ -275,16 +277,16 @@ impl State {
         }
     }
 
-    /// Answers those who wait for their jobs, and tells the groups what is durable.
+    /// Replies to the completed jobs, and notifies each group of its last durable write.
     fn tell(&mut self, jobs: Vec<Job>, result: &Result<(), StorageError>) {
         let mut durable = BTreeMap::new();
         for job in jobs {
             match job {
                 Job::Load { found, reply, .. } => {
-                    self.answer(reply, result.clone().map(|()| *found));
+                    self.reply_with(reply, result.clone().map(|()| *found));
                 }
                 Job::Write { number, id, .. } => drop(durable.insert(number, id)),
-                Job::Forget { reply, .. } => self.answer(reply, result.clone()),
+                Job::Forget { reply, .. } => self.reply_with(reply, result.clone()),
             }
         }
         if result.is_ok() {
@@ -296,7 +298,7 @@ impl State {
         }
     }
 
-    /// Promises nothing any more, and tells every group why.
+    /// Marks the store as failed, and reports the error to every open group.
     fn fail(&mut self, error: &StorageError) {
         if std::mem::replace(&mut self.has_failed, true) {
             return;
@@ -306,7 +308,7 @@ impl State {
         }
     }
 
-    /// Has the store closed, which is idle.
+    /// Starts to close the idle store.
     fn close(&mut self, closer: Option<oneshot::Sender<()>>) -> Next {
         self.fail(&StorageError::Closed);
         self.closer = closer;
@@ -316,7 +318,8 @@ impl State {
         }
     }
 
-    /// It is closed: the caller that waits for that learns of it, and what was asked since is dropped, which answers it.
+    /// Marks the store as closed and notifies the caller. Requests that arrived in the meantime are
+    /// dropped, which closes their reply channels.
     fn closed(&mut self) {
         self.storage = Place::Closed;
         let (queue, closer) = (std::mem::take(&mut self.queue), self.closer.take());
@@ -327,8 +330,8 @@ impl State {
         }));
     }
 
-    /// The caller that asked may have gone.
-    fn answer<T: Send + 'static>(&mut self, reply: Reply<T>, answer: Result<T, StorageError>) {
+    /// Defers a reply until the lock is released. The caller may no longer be waiting.
+    fn reply_with<T: Send + 'static>(&mut self, reply: Reply<T>, answer: Result<T, StorageError>) {
         self.answers.push(Box::new(|| drop(reply.send(answer))));
     }
 }

@@ -1,4 +1,4 @@
-//! What a producer says to a consumer before messages flow.
+//! Writes a producer's handshake replies to a consumer.
 
 use bytes::{Bytes, BytesMut};
 use smalti_base::wire::encode_frame;
@@ -7,10 +7,10 @@ use smalti_messaging::streams::{REPLY_LEN_MAX, Reply};
 use crate::connections::framed::write_all;
 use crate::runtime::{SendStream, StreamError};
 
-/// The way to a consumer: first replies, then segments.
+/// The sending half of a subscription, which carries replies and then segments.
 pub(super) struct Answer {
     pub(super) send: Box<dyn SendStream>,
-    /// What is left of the replies.
+    /// The bytes of earlier replies that have not been written yet.
     unsent: Bytes,
 }
 
@@ -20,12 +20,13 @@ impl Answer {
         Self { send, unsent }
     }
 
-    /// Writes a reply. Where the future is dropped before it completes, what is left of the reply goes out with the
-    /// next one: a place may become free while the consumer is being told that there is none, and a frame of which
-    /// it has got a part has to become whole.
+    /// Writes a reply.
+    ///
+    /// If the future is dropped, the rest of the reply is written before the next one. A slot can
+    /// become free while a `Waiting` reply is partly written, and that frame must be completed.
     pub(super) async fn reply(&mut self, reply: &Reply) -> Result<(), StreamError> {
         let mut frames = BytesMut::from(&self.unsent[..]);
-        // Replies are within bounds, whatever they say.
+        // No reply can exceed the size limit.
         encode_frame(reply, REPLY_LEN_MAX, &mut frames).map_err(|_| StreamError::Closed)?;
         self.unsent = frames.freeze();
         write_all(&mut self.send, &mut self.unsent).await
@@ -43,7 +44,7 @@ mod tests {
 
     use super::*;
 
-    /// Takes so many bytes.
+    /// A stream with a flow control window, which records the bytes written to it.
     #[derive(Clone, Default)]
     struct Window(Arc<Mutex<(usize, Vec<u8>)>>);
 
@@ -97,7 +98,7 @@ mod tests {
             let window = Window::default();
             let mut answer = Answer::new(Box::new(window.clone()));
             window.open(written);
-            // Dropped where it waits, after so many bytes, or done.
+            // The future is dropped after `written` bytes, unless it has completed.
             let is_done = pin!(answer.reply(&waiting)).poll(&mut cx).is_ready();
             window.open(1_000);
             assert!(pin!(answer.reply(&accepted)).poll(&mut cx).is_ready());

@@ -1,27 +1,28 @@
-//! When a queue of messages is full.
+//! The capacity limits of message queues.
 
 use crate::runtime::Variation;
 
-/// No queue holds more bytes, however few messages they are, but for one message.
+/// The size in bytes at which every queue is full, regardless of its message limit. One message may
+/// exceed it.
 pub(super) const BYTES_MAX: usize = 64 << 20;
 
-/// Messages that are put into a queue with one look at how full it is, where they are short.
+/// The number of small messages that can be enqueued after a single capacity check.
 pub(super) const FEW: u64 = 16;
 
-/// The longest of them, in bytes.
+/// The maximum size in bytes of a small message.
 pub(super) const SHORT: usize = 1_024;
 
-/// The most that waits in a queue.
+/// The capacity of a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Capacity {
     messages: u64,
-    /// As long as they are no more than this, more messages have room.
+    /// The size below which the queue accepts more messages than `messages`.
     bytes: usize,
 }
 
 impl Default for Capacity {
-    /// 1,024 messages, and more as long as they are small: whoever puts them in and whoever takes them out work side by side only
-    /// while there is enough between them.
+    /// Returns a capacity of 1,024 messages or 1 MiB, whichever is larger. With small messages, the
+    /// sender and the receiver run in parallel only if the queue is deep enough.
     fn default() -> Self {
         Self {
             messages: 1_024,
@@ -37,7 +38,7 @@ impl From<usize> for Capacity {
 }
 
 impl Capacity {
-    /// So many messages, and one at least.
+    /// Returns a capacity of `messages` messages. Zero is treated as one.
     pub(super) const fn of(messages: usize) -> Self {
         Self {
             messages: if messages == 0 { 1 } else { messages as u64 },
@@ -51,12 +52,12 @@ impl Capacity {
         messages.map_or(self, Self::of)
     }
 
-    /// Whether there is room for [`FEW`] more messages that are [`SHORT`].
+    /// Returns whether there is room for [`FEW`] more messages of up to [`SHORT`] bytes.
     pub(super) const fn has_room_for_few(self, messages: u64, bytes: usize) -> bool {
         !self.is_reached(messages + FEW, bytes + FEW as usize * SHORT)
     }
 
-    /// Whether nothing more is taken in beside so many messages, which have so many bytes.
+    /// Returns whether a queue with this number of messages and bytes is full.
     pub(super) const fn is_reached(self, messages: u64, bytes: usize) -> bool {
         bytes >= BYTES_MAX || (messages >= self.messages && bytes >= self.bytes)
     }
@@ -74,6 +75,6 @@ mod tests {
         assert!(full.iter().all(|(n, bytes)| usual.is_reached(*n, *bytes)));
         assert!(!free.iter().any(|(n, bytes)| usual.is_reached(*n, *bytes)));
         assert!(ten.is_reached(10, 0) && !ten.is_reached(9, 1 << 20));
-        assert!(!Capacity::from(0).is_reached(0, 0), "one is always taken");
+        assert!(!Capacity::from(0).is_reached(0, 0), "an empty queue accepts a message");
     }
 }

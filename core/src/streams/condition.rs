@@ -1,4 +1,4 @@
-//! Conditions on who is subscribed, as futures.
+//! Futures that wait for conditions on the subscriptions of a stream.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -27,7 +27,7 @@ impl Subscribers {
         }
     }
 
-    /// The same, from what was found out of a former state of the roster.
+    /// Evaluates the condition incrementally, using the result for an earlier state of the table.
     pub(super) fn is_met_after(&self, counted: &mut Counted, roster: &Roster) -> bool {
         self.is_met_by(if self.counts_all() {
             roster.subscribed()
@@ -37,8 +37,8 @@ impl Subscribers {
     }
 }
 
-/// The peers that count for a condition, kept so that it looks only at what has changed: with thousands of peers, going through
-/// all of them for each that comes or goes would take time in proportion to their square.
+/// The cached set of peers that match a condition. Only changed peers are evaluated, because
+/// evaluating all peers on every change would take quadratic time with thousands of peers.
 #[derive(Clone, Default)]
 pub(super) struct Counted {
     roster: Roster,
@@ -77,6 +77,14 @@ impl fmt::Debug for Counted {
 /// # Errors
 /// If the producer or consumer has stopped or could not be created, a condition that is not met
 /// resolves to [`Stopped`].
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// let producer = network.streams().produce::<String>();
+/// producer.when().subscribed().minimum_of(2).await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct When(Arc<Watched<Roster>>);
 
@@ -85,18 +93,29 @@ impl When {
         Self(roster)
     }
 
-    /// The stream is online: what `online_when` asks for is met.
+    /// Returns a condition that is met while the stream is online, as defined by the builder's
+    /// `online_when`.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// let producer = network.streams().produce::<String>();
+    /// producer.when().online().await?;
+    /// producer.try_send("hello".to_owned())?;
+    /// # Ok(()) }
+    /// ```
     pub fn online(&self) -> Online {
         Online(Edge::new(self.0.clone()), true)
     }
 
-    /// The stream is not online.
+    /// Returns a condition that is met while the stream is not online.
     pub fn offline(&self) -> Online {
         Online(Edge::new(self.0.clone()), false)
     }
 
-    /// A peer is subscribed: for a producer a consumer, for a consumer a producer. Which and how many can be
-    /// said more closely.
+    /// Returns a condition that is met while there is at least one subscription.
+    ///
+    /// The methods of [`Subscribed`] restrict which peers count and how many are required.
     pub fn subscribed(&self) -> Subscribed {
         Subscribed {
             edge: Edge::new(self.0.clone()),
@@ -105,13 +124,15 @@ impl When {
         }
     }
 
-    /// Nobody is subscribed.
+    /// Returns a condition that is met while there are no subscriptions.
     pub fn unsubscribed(&self) -> Subscribed {
         self.subscribed().unmet()
     }
 
-    /// Peers are there, but none whose type fits: nobody is subscribed, and the [stats](super::Producer::stats) name the
-    /// difference.
+    /// Returns a condition that is met while there are no subscriptions and at least one peer has
+    /// an incompatible message type.
+    ///
+    /// The [stats](super::Producer::stats) describe the schema difference.
     pub fn incompatible(&self) -> Incompatible {
         Incompatible(Edge::new(self.0.clone()), true)
     }
@@ -123,19 +144,19 @@ impl fmt::Debug for When {
     }
 }
 
-/// Completes when a stream goes online, or offline, or ends. See [`When`].
+/// A future that resolves when a stream goes online or offline. See [`When`].
 #[derive(Clone, Debug)]
 #[must_use = "a condition does nothing unless it is awaited"]
 pub struct Online(Edge<Roster>, bool);
 
 impl Online {
-    /// The contrary.
+    /// Negates the condition.
     pub const fn unmet(mut self) -> Self {
         self.1 = !self.1;
         self
     }
 
-    /// Whether it is true now.
+    /// Returns whether the condition is currently met.
     #[must_use]
     pub fn is_condition_met(&self) -> bool {
         self.0.get().is_online() == self.1
@@ -151,20 +172,20 @@ impl Future for Online {
     }
 }
 
-/// Completes when the types of all peers that are there differ, so that nobody can subscribe; or when the stream ends. See
-/// [`When`].
+/// A future that resolves when a stream has no subscriptions and a peer has an incompatible message
+/// type. See [`When`].
 #[derive(Clone, Debug)]
 #[must_use = "a condition does nothing unless it is awaited"]
 pub struct Incompatible(Edge<Roster>, bool);
 
 impl Incompatible {
-    /// The contrary.
+    /// Negates the condition.
     pub const fn unmet(mut self) -> Self {
         self.1 = !self.1;
         self
     }
 
-    /// Whether it is true now.
+    /// Returns whether the condition is currently met.
     #[must_use]
     pub fn is_condition_met(&self) -> bool {
         self.0.get().unsuitable().is_some() == self.1
@@ -180,7 +201,15 @@ impl Future for Incompatible {
     }
 }
 
-/// Completes when enough peers of the right kind are subscribed, or the stream ends. See [`When`].
+/// A future that resolves when enough matching peers are subscribed. See [`When`].
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// let consumer = network.streams().consume::<String>();
+/// consumer.when().subscribed().minimum_of(2).with_tags("eu").await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug)]
 #[must_use = "a condition does nothing unless it is awaited"]
 pub struct Subscribed {
@@ -192,22 +221,22 @@ pub struct Subscribed {
 impl Subscribed {
     fn map(mut self, change: impl FnOnce(Subscribers) -> Subscribers) -> Self {
         self.subscribers = change(self.subscribers);
-        // Which peers count is found out anew.
+        // The cached matches are no longer valid.
         self.counted = Counted::default();
         self
     }
 
-    /// See [`PeerCondition::minimum_of`].
+    /// Requires at least `minimum` matching subscriptions. See [`PeerCondition::minimum_of`].
     pub fn minimum_of(self, minimum: usize) -> Self {
         self.map(|subscribers| subscribers.minimum_of(minimum))
     }
 
-    /// See [`PeerCondition::with_tags`].
+    /// Counts only peers that have all of `tags`. See [`PeerCondition::with_tags`].
     pub fn with_tags<M>(self, tags: impl OneOrMany<Tag, M>) -> Self {
         self.map(|subscribers| subscribers.with_tags(tags))
     }
 
-    /// See [`PeerCondition::with_predicate`].
+    /// Counts only peers that satisfy `predicate`. See [`PeerCondition::with_predicate`].
     pub fn with_predicate(
         self,
         predicate: impl Fn(&PeerEntry) -> bool + Send + Sync + 'static,
@@ -215,12 +244,12 @@ impl Subscribed {
         self.map(|subscribers| subscribers.with_predicate(predicate))
     }
 
-    /// The contrary.
+    /// Negates the condition.
     pub fn unmet(self) -> Self {
         self.map(Subscribers::unmet)
     }
 
-    /// Whether it is true now.
+    /// Returns whether the condition is currently met.
     #[must_use]
     pub fn is_condition_met(&self) -> bool {
         self.subscribers.is_met(&self.edge.get())

@@ -1,4 +1,4 @@
-//! The consuming end, as applications see it.
+//! The public API of consumers.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -38,47 +38,65 @@ use crate::task::stopped::Stopped;
 use crate::task::watched::Watched;
 use crate::tickets::{TicketValidator, Validators};
 
-/// Messages that one call gives, at most: producers that are fast could keep it from ever returning.
+/// The maximum number of messages per `recv_many` call. Without a limit, fast producers could
+/// prevent the call from returning.
 const TOGETHER_MAX: usize = 16_384;
 
-/// Receives the messages of all producers of a stream, also of those that come later.
+/// The receiving end of a stream.
 ///
-/// It is a [`Stream`], which ends when the node shuts down. Messages of one producer come in the order in which they
-/// were sent, and those of several in the order of arrival. An application that does not take them holds up
-/// the producers, and may be disconnected by those without a history: what it then misses is counted
-/// ([`stats`](Self::stats), [`events`](Self::events)). Dropping the consumer unsubscribes.
+/// A consumer subscribes to all producers of its stream, including those that appear later. It
+/// implements [`Stream`], which ends when the node shuts down. Dropping the consumer unsubscribes.
+///
+/// Messages of one producer are received in the order in which they were sent. Messages of
+/// different producers are interleaved in order of arrival.
+///
+/// A consumer that stops receiving applies backpressure to its producers, and producers without a
+/// history may disconnect it. Missed messages are reported by [`stats`](Self::stats) and
+/// [`events`](Self::events).
 ///
 /// # Cancel safety
 /// The subscription belongs to the consumer, so dropping the future of [`recv`](Self::recv) or of a
 /// [condition](Self::when) neither ends the subscription nor loses a message. After the consumer is
 /// dropped, a new consumer can subscribe immediately.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) {
+/// let mut consumer = network.streams().consume::<String>();
+/// while let Some(message) = consumer.recv().await {
+///     println!("{message}");
+/// }
+/// # }
+/// ```
 #[doc(alias("subscribe", "subscriber"))]
 pub struct Consumer<D> {
     stream: StreamId,
     pub(super) inbox: Arc<Inbox>,
-    /// What is being taken now.
+    /// The segment that is currently being read.
     current: Option<Delivery>,
-    /// Where it stands after the last segment of each producer of which it has taken all.
+    /// The position after the last fully consumed segment of each producer.
     position: Position,
     pub(super) roster: Arc<Watched<Roster>>,
     pub(super) events: broadcast::WeakSender<Event>,
-    /// Ends the consumer when it is cancelled.
+    /// Cancelled to close the consumer.
     pub(super) close: CancellationToken,
     runtime: Arc<dyn Runtime>,
     message: PhantomData<fn() -> D>,
 }
 
-/// Where a message comes from.
+/// The metadata of a received message, returned by [`Consumer::recv_with_meta`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Meta {
-    /// The node that has sent it.
+    /// The node that sent the message.
     pub producer: PeerId,
-    /// Its number among the messages that the producer has sent since it was made: what is missing leaves a hole. A producer that starts again begins at 0, also one
-    /// with a durable history: to go on later, store the consumer's [position](Consumer::position).
+    /// The sequence number of the message. Missed and filtered messages leave gaps.
+    ///
+    /// A restarted producer starts again at 0, even with a durable history. To resume later, store
+    /// the consumer's [position](Consumer::position) instead.
     pub sequence: u64,
-    /// The producer's wall clock when it began the segment in which the message came: at the message, or shortly before it
-    /// where many are sent.
+    /// The producer's wall-clock time when it started the batch that contains the message. At high
+    /// message rates, this is slightly before the message was sent.
     pub timestamp: WallTime,
 }
 
@@ -90,19 +108,58 @@ impl<D: Datum> Consumer<D> {
     ///
     /// # Cancel safety
     /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(mut consumer: smalti::Consumer<String>) {
+    /// while let Some(message) = consumer.recv().await {
+    ///     println!("{message}");
+    /// }
+    /// # }
+    /// ```
     pub async fn recv(&mut self) -> Option<D> {
         self.recv_with_meta().await.map(|(message, _)| message)
     }
 
-    /// The next message, and where it comes from; `None` once the node has shut down. Cancellation safe.
+    /// Waits for the next message, and returns it with its metadata.
+    ///
+    /// Returns `None` once the consumer has stopped.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(mut consumer: smalti::Consumer<String>) {
+    /// while let Some((message, meta)) = consumer.recv_with_meta().await {
+    ///     println!("{} #{}: {message}", meta.producer, meta.sequence);
+    /// }
+    /// # }
+    /// ```
     pub async fn recv_with_meta(&mut self) -> Option<(D, Meta)> {
         poll_fn(|cx| self.poll_recv(cx)).await
     }
 
-    /// Waits for the next message, and appends it to `messages` with all that have arrived behind it, up to `limit` in all and 16,384 at a time. Gives how many those are: 0
-    /// where the node has shut down, or `limit` is 0. Cancellation safe.
+    /// Waits for at least one message, and appends up to `limit` available messages to `messages`.
     ///
-    /// For small messages this is faster than to take them one by one. [`Producer::send_many`](super::Producer::send_many) is its other end.
+    /// Returns the number of appended messages, which is at most 16,384. The result is 0 only if
+    /// the consumer has stopped or `limit` is 0.
+    ///
+    /// For small messages, this is faster than calling [`recv`](Self::recv) repeatedly. See also
+    /// [`Producer::send_many`](super::Producer::send_many).
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(mut consumer: smalti::Consumer<u64>) {
+    /// let mut batch = Vec::new();
+    /// while consumer.recv_many(&mut batch, 1_024).await > 0 {
+    ///     println!("sum: {}", batch.drain(..).sum::<u64>());
+    /// }
+    /// # }
+    /// ```
     pub async fn recv_many(&mut self, messages: &mut Vec<D>, limit: usize) -> usize {
         let (mut received, limit) = (0, limit.min(TOGETHER_MAX));
         poll_fn(|cx| {
@@ -121,10 +178,20 @@ impl<D: Datum> Consumer<D> {
         .await
     }
 
-    /// The next message, if it has arrived.
+    /// Returns the next message without waiting.
     ///
     /// # Errors
-    /// [`TryRecvError`] where there is none.
+    /// - [`TryRecvError::Empty`] if no message is buffered.
+    /// - [`TryRecvError::Closed`] if the consumer has stopped and its buffer is empty.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(mut consumer: smalti::Consumer<String>) {
+    /// while let Ok(message) = consumer.try_recv() {
+    ///     println!("{message}");
+    /// }
+    /// # }
+    /// ```
     pub fn try_recv(&mut self) -> Result<D, TryRecvError> {
         match self.poll_recv(&Context::from_waker(Waker::noop())) {
             Poll::Ready(Some((message, _))) => Ok(message),
@@ -163,7 +230,7 @@ impl<D: Datum> Consumer<D> {
                     };
                     return Poll::Ready(Some((message, meta)));
                 }
-                // Those after it can be read all the same.
+                // Skip the message, because later ones may still be decodable.
                 Err(error) => {
                     delivery.from.pass_over(sequence, &error);
                     self.tell(Event::Lagged {
@@ -177,8 +244,26 @@ impl<D: Datum> Consumer<D> {
 }
 
 impl<D> Consumer<D> {
-    /// Where it stands with each producer: after the messages that it has given out. Another consumer can go on from here, also after a restart of the node, with
-    /// [`Start::After`]. Store it in one write with what you have made of the messages: then each counts once.
+    /// Returns the position after the last message that this consumer has returned from each
+    /// producer.
+    ///
+    /// Pass the position to [`Start::After`] to resume with another consumer, even after the node
+    /// has restarted. To process each message exactly once, store the position atomically with the
+    /// results of processing.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::streams::Start;
+    ///
+    /// let mut consumer = network.streams().consume::<String>();
+    /// consumer.recv().await;
+    /// let start = Start::After(consumer.position());
+    /// drop(consumer);
+    ///
+    /// let resumed = network.streams().consumer::<String>().start(start).build()?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn position(&self) -> Position {
         let mut position = self.position.clone();
@@ -190,12 +275,12 @@ impl<D> Consumer<D> {
 
     fn tell(&self, event: Event) {
         if let Some(events) = self.events.upgrade() {
-            // Fails only where nobody listens.
+            // Sending fails only if there are no receivers.
             let _ = events.send(event);
         }
     }
 
-    /// The stream.
+    /// Returns the id of the stream.
     #[must_use]
     pub const fn stream_id(&self) -> StreamId {
         self.stream
@@ -207,30 +292,51 @@ impl<D> Consumer<D> {
         self.roster.stopped()
     }
 
-    /// Conditions on who produces.
+    /// Returns a factory for conditions on this consumer's subscriptions.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(consumer: smalti::Consumer<String>)
+    /// #     -> Result<(), smalti::streams::Stopped> {
+    /// consumer.when().subscribed().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn when(&self) -> When {
         When::new(self.roster.clone())
     }
 
-    /// Whether what `online_when` asks for is met.
+    /// Returns whether the [`online_when`](ConsumerBuilder::online_when) condition is met.
     #[must_use]
     pub fn is_online(&self) -> bool {
         self.roster.get().is_online()
     }
 
-    /// How it goes with each producer, those included that are not subscribed to at present.
+    /// Returns the state and counters for each producer, including those that are not currently
+    /// subscribed to.
     #[must_use]
     pub fn stats(&self) -> Stats {
         self.roster.get().stats(self.runtime.now())
     }
 
-    /// The producers that are subscribed to now.
+    /// Returns the producers that the consumer is currently subscribed to.
     #[must_use]
     pub fn producers(&self) -> Vec<PeerId> {
         self.roster.get().peers().collect()
     }
 
-    /// What happens from now on: to whom it subscribes, who refuses or ends it, what is missing.
+    /// Returns a receiver of future events, such as subscriptions, refusals and missed messages.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(consumer: smalti::Consumer<String>) {
+    /// use futures_util::StreamExt;
+    ///
+    /// let mut events = consumer.events();
+    /// while let Some(event) = events.next().await {
+    ///     println!("{event:?}");
+    /// }
+    /// # }
+    /// ```
     #[must_use]
     pub fn events(&self) -> Events<Event> {
         Events::new(&self.events)
@@ -261,7 +367,7 @@ impl<D> fmt::Debug for Consumer<D> {
     }
 }
 
-/// What a [`Consumer`] is made of.
+/// The fields of a [`Consumer`] that do not depend on the message type.
 struct Parts {
     stream: StreamId,
     inbox: Arc<Inbox>,
@@ -269,7 +375,7 @@ struct Parts {
     events: broadcast::WeakSender<Event>,
     close: CancellationToken,
     runtime: Arc<dyn Runtime>,
-    /// Where it stands with producers that it has not met yet.
+    /// The initial position.
     position: Position,
 }
 
@@ -299,7 +405,21 @@ impl<D> From<Parts> for Consumer<D> {
     }
 }
 
-/// How a consumer is made. What is not set keeps its default.
+/// A builder for a [`Consumer`], created by [`Streams::consumer`].
+///
+/// # Examples
+/// ```no_run
+/// # fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::streams::Start;
+///
+/// let consumer = network
+///     .streams()
+///     .consumer::<String>()
+///     .with_stream_id("logs")
+///     .start(Start::Last(100))
+///     .build()?;
+/// # Ok(()) }
+/// ```
 #[must_use]
 pub struct ConsumerBuilder<D> {
     streams: Streams,
@@ -307,7 +427,6 @@ pub struct ConsumerBuilder<D> {
     message: PhantomData<fn() -> D>,
 }
 
-/// What a [`ConsumerBuilder`] collects.
 struct ConsumerSettings {
     stream: Option<StreamId>,
     capacity: Capacity,
@@ -340,7 +459,7 @@ impl<D: Datum> ConsumerBuilder<D> {
         }
     }
 
-    /// Names the stream. Default: the name that follows from the messages' type.
+    /// Sets the stream id. By default, the id is derived from the message type.
     pub fn with_stream_id(mut self, stream: impl Into<StreamId>) -> Self {
         self.settings.stream = Some(stream.into());
         self
@@ -351,6 +470,13 @@ impl<D: Datum> ConsumerBuilder<D> {
     ///
     /// The predicate is evaluated again whenever the node's catalog entry or round-trip time
     /// changes.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(builder: smalti::streams::ConsumerBuilder<String>) {
+    /// let builder = builder.require(|peer| peer.has_tag(&"eu".into()));
+    /// # }
+    /// ```
     pub fn require(
         mut self,
         predicate: impl Fn(&PeerInfo<'_>) -> bool + Send + Sync + 'static,
@@ -366,7 +492,7 @@ impl<D: Datum> ConsumerBuilder<D> {
         self
     }
 
-    /// The same as [`require`](Self::require).
+    /// Adds a predicate on producers. This is an alias of [`require`](Self::require).
     pub fn subscribe_if(
         self,
         predicate: impl Fn(&PeerInfo<'_>) -> bool + Send + Sync + 'static,
@@ -374,63 +500,103 @@ impl<D: Datum> ConsumerBuilder<D> {
         self.require(predicate)
     }
 
-    /// Subscribes only to producers whose node has a [ticket](crate::tickets) that `validator` takes; where this is called several times, a good ticket for each. One whose
-    /// ticket expires is unsubscribed from, unless it has another by then.
+    /// Subscribes only to producers whose node has a [ticket](crate::tickets) that `validator`
+    /// accepts.
+    ///
+    /// If this method is called several times, the node needs a valid ticket for each validator.
+    /// The consumer unsubscribes when a ticket expires, unless the node has obtained another one.
     pub fn require_ticket(mut self, validator: impl TicketValidator) -> Self {
         self.settings.validators.push(validator);
         self
     }
 
-    /// The most messages that wait for the application, but for one segment of each producer. Default: 1,024, and more as long as
-    /// they are less than 1 MiB together. More than 64 MiB do not wait, however few messages that is.
+    /// Sets the maximum number of buffered messages, which can be exceeded by one batch per
+    /// producer.
+    ///
+    /// The default is 1,024 messages or 1 MiB, whichever is larger. Regardless of this setting, the
+    /// buffer is full at 64 MiB.
     pub const fn with_buffer_size(mut self, messages: usize) -> Self {
         self.settings.capacity = Capacity::of(messages);
         self
     }
 
-    /// How long to wait before a producer that has failed or refused is asked again. Default: 100 ms, doubled each
-    /// time up to 5 s, up to half of it taken away at random.
+    /// Sets the retry delays after a producer has failed or refused the subscription.
+    ///
+    /// By default, the delay starts at 100 ms and doubles up to 5 s. Random jitter reduces each
+    /// delay by up to half.
     pub const fn with_backoff(mut self, backoff: Backoff) -> Self {
         self.settings.config.backoff = backoff;
         self
     }
 
-    /// Receives only the messages that `criteria` choose. Producers evaluate them, so that others are not even sent; they
-    /// leave holes in the sequence numbers, and are not counted as missing. Default: all.
+    /// Receives only the messages that match `criteria`. By default, all messages are received.
     ///
-    /// A producer evaluates up to 64 different criteria, and refuses a consumer that has one more. Consumers with
-    /// equal criteria share the work.
+    /// Producers evaluate the criteria, so other messages are not sent over the network. Filtered
+    /// messages leave gaps in the sequence numbers, but are not counted as missing.
+    ///
+    /// A producer evaluates up to 64 distinct criteria, and refuses consumers that would exceed
+    /// this limit. Consumers with equal criteria share one evaluation.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::Criteria;
+    ///
+    /// #[derive(serde::Serialize, serde::Deserialize)]
+    /// struct Order { amount: u64 }
+    ///
+    /// let large = Criteria::field("amount").above(1_000);
+    /// let consumer = network.streams().consumer::<Order>().with_criteria(large).build()?;
+    /// # Ok(()) }
+    /// ```
     pub fn with_criteria(mut self, criteria: Criteria) -> Self {
         self.settings.criteria = Some(criteria);
         self
     }
 
-    /// Subscribes to no more producers than these, to the best by what is preferred. Default: to all. At least one.
+    /// Subscribes to at most `max` producers, selected by the configured preferences. Zero is
+    /// treated as one. By default, there is no limit.
     ///
-    /// When one fails, refuses, or lets the consumer wait, the next best takes its place at once. A better one takes
-    /// the place of another only after it has been better for five to ten seconds, for round-trip times by a quarter
-    /// and two milliseconds at least. The consumer is subscribed to the new one then before the other is asked to
-    /// end, so that nothing that the other has taken in by then is lost.
+    /// If a producer fails, refuses the subscription or is at capacity, the next best producer
+    /// replaces it immediately.
+    ///
+    /// The consumer switches away from a working producer only after another one has been better
+    /// for 5 to 10 s. A round-trip time must be better by a quarter and by at least 2 ms. The
+    /// consumer subscribes to the new producer before it leaves the old one, so that no message
+    /// that the old producer has queued by then is lost.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(builder: smalti::streams::ConsumerBuilder<String>) {
+    /// // Use the nearest producer, and fail over to the next one.
+    /// let builder = builder.with_max_producers(1).prefer_near();
+    /// # }
+    /// ```
     pub const fn with_max_producers(mut self, max: usize) -> Self {
         self.settings.config.max_producers = Some(max);
         self
     }
 
-    /// Prefers producers with a shorter round-trip time, where those preferences that were stated before leave a
-    /// choice. It matters only with [`with_max_producers`](Self::with_max_producers).
+    /// Prefers producers with a lower round-trip time.
+    ///
+    /// Preferences apply in the order in which they are added, so later ones only break ties. They
+    /// have no effect without [`with_max_producers`](Self::with_max_producers).
     pub fn prefer_near(self) -> Self {
         self.prefer(Preference::Near)
     }
 
-    /// Prefers producers that have more of `tags`, as [`prefer_near`](Self::prefer_near).
+    /// Prefers producers that have more of `tags`. See [`prefer_near`](Self::prefer_near) for how
+    /// preferences are combined.
     pub fn prefer_tags<M>(self, tags: impl OneOrMany<Tag, M>) -> Self {
         let mut list = Vec::new();
         tags.append_to(&mut list);
         self.prefer(Preference::Tags(list.into_iter().collect()))
     }
 
-    /// Prefers producers for which `cost` gives less, as [`prefer_near`](Self::prefer_near). It is asked when an entry
-    /// changes, and every five seconds.
+    /// Prefers producers for which `cost` returns a lower value.
+    ///
+    /// The function is called when a catalog entry changes, and every 5 s while there are standby
+    /// producers. See [`prefer_near`](Self::prefer_near) for how preferences are combined.
     pub fn prefer_by(self, cost: impl Fn(&PeerEntry) -> u64 + Send + Sync + 'static) -> Self {
         self.prefer(Preference::By(Arc::new(cost)))
     }
@@ -440,35 +606,48 @@ impl<D: Datum> ConsumerBuilder<D> {
         self
     }
 
-    /// Where to begin with each producer: with what it sends from now on (default), or with what it has [kept](super::ProducerBuilder::with_history). With
-    /// [`with_max_producers`](Self::with_max_producers) this holds for each producer that takes the place of another, too.
+    /// Sets the position at which the first subscription to each producer starts.
+    ///
+    /// The default is [`Start::Now`]. Other positions replay the producer's
+    /// [history](super::ProducerBuilder::with_history). With
+    /// [`with_max_producers`](Self::with_max_producers), the setting also applies to each
+    /// replacement producer.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(builder: smalti::streams::ConsumerBuilder<String>) {
+    /// let builder = builder.start(smalti::streams::Start::Oldest);
+    /// # }
+    /// ```
     pub fn start(mut self, start: Start) -> Self {
         self.settings.config.start = start;
         self
     }
 
-    /// Asks for a state of this type, and what came after it.
+    /// Requests a folded state with this schema digest, followed by the later messages.
     pub(super) const fn viewing(mut self, state: Digest) -> Self {
         self.settings.config.state = Some(state);
         self
     }
 
-    /// The same as [`build`](Self::build), with the tasks that the consumer is of.
+    /// Builds the consumer like [`build`](Self::build), and also returns its task set.
     pub(super) fn build_with_tasks(self) -> Result<(Consumer<D>, Tasks), ConsumerError> {
         let tasks = self.streams.tasks().clone();
         Ok((self.build()?, tasks))
     }
 
-    /// When the consumer counts as online. Default: while it is subscribed to any producer.
+    /// Sets the condition under which the consumer is online. By default, it is online while it is
+    /// subscribed to at least one producer.
     pub fn online_when(mut self, condition: impl FnOnce(Subscribers) -> Subscribers) -> Self {
         self.settings.online_when = condition(Subscribers::default());
         self
     }
 
-    /// Makes the consumer. It looks for producers at once, and as long as it lives.
+    /// Creates the consumer, which discovers and subscribes to producers until it is dropped.
     ///
     /// # Errors
-    /// [`ConsumerError`].
+    /// - [`ConsumerError::Criteria`] if the criteria exceed the limits.
+    /// - [`ConsumerError::ShuttingDown`] if the node is shutting down.
     pub fn build(self) -> Result<Consumer<D>, ConsumerError> {
         self.streams.build_consumer(self.settings)
     }
@@ -487,6 +666,14 @@ impl Streams {
     ///
     /// Every consumer receives every message, even if a node has several consumers. After the node
     /// has shut down, the returned consumer is closed and reports [`Stopped::ShutDown`].
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) {
+    /// let mut consumer = network.streams().consume::<String>();
+    /// let first = consumer.recv().await;
+    /// # }
+    /// ```
     #[must_use]
     pub fn consume<D: Datum>(&self) -> Consumer<D> {
         match self.consumer::<D>().build() {
@@ -496,7 +683,7 @@ impl Streams {
         }
     }
 
-    /// Returns a builder for a consumer of `D`.
+    /// Returns a builder for a consumer of `D`. See [`ConsumerBuilder`] for an example.
     pub fn consumer<D: Datum>(&self) -> ConsumerBuilder<D> {
         ConsumerBuilder::new(self.clone())
     }

@@ -1,4 +1,4 @@
-//! Runs the machine of one consumer, and reads from its producers.
+//! The task that drives a consumer's state machine and spawns a reader for each subscription.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::ControlFlow;
@@ -33,10 +33,10 @@ use crate::task::driver::{Host, drive};
 use crate::task::watched::Watched;
 use crate::tickets::{Decisions, Gate, changes};
 
-/// What waits for the worker. Readers wait while it is full.
+/// The capacity of the worker's event queue. Readers wait while it is full.
 const EVENTS_MAX: usize = 256;
 
-/// What the worker of a consumer is started with.
+/// The parameters of a consumer's worker.
 pub(super) struct Start {
     pub(super) subscribe: Subscribe,
     pub(super) fit: fn(&Schema) -> Compatibility,
@@ -51,7 +51,7 @@ pub(super) struct Start {
     pub(super) roster: Arc<Watched<Roster>>,
     pub(super) notices: broadcast::Sender<machine::Event>,
     pub(super) meter: Arc<StreamMeter>,
-    /// Cancelled when the consumer is to end.
+    /// Cancelled to close the consumer.
     pub(super) close: CancellationToken,
     /// Cancelled when the node shuts down.
     pub(super) shutdown: CancellationToken,
@@ -62,7 +62,7 @@ pub(super) fn start(tasks: &Tasks, connections: &Connections, discovery: &Discov
     let (events, queue) = mpsc::channel(EVENTS_MAX);
     let catalog = discovery.catalog_watch_for(&start.predicates);
     tasks.spawn(
-        "watch for a consumer",
+        "consumer catalog watch",
         watch(start.close, catalog, events.clone()),
     );
     if let Some(gate) = &start.gate {
@@ -127,7 +127,7 @@ pub(super) fn start(tasks: &Tasks, connections: &Connections, discovery: &Discov
     });
 }
 
-/// Passes on what happens elsewhere.
+/// Forwards catalog changes and the close signal to the worker.
 async fn watch(close: CancellationToken, mut catalog: CatalogWatch, events: mpsc::Sender<Event>) {
     let mut event = Event::Catalog(catalog.current());
     loop {
@@ -157,7 +157,7 @@ struct Worker {
     fit: fn(&Schema) -> Compatibility,
     predicates: Vec<PeerPredicate>,
     gate: Option<Gate>,
-    /// What the gate had decided when the machine was told last.
+    /// The ticket validation results that were last reported to the state machine.
     decisions: Decisions,
     preferences: Vec<Preference>,
     online_when: Subscribers,
@@ -169,13 +169,13 @@ struct Worker {
     /// The peers that produce the stream.
     named: BTreeSet<PeerId>,
     attempts: BTreeMap<AttemptId, Arc<Subscription>>,
-    /// Of the producers on the roster.
+    /// The counters of each producer in the subscription table.
     counters: BTreeMap<PeerId, Arc<Counters>>,
     meter: Arc<StreamMeter>,
     since: BTreeMap<PeerId, Instant>,
     roster: Roster,
     roster_changed: bool,
-    /// Producers with which the consumer stands otherwise than the roster says.
+    /// The producers whose row in the subscription table is out of date.
     changed: BTreeSet<PeerId>,
     follow_ups: VecDeque<Input>,
     closed: bool,
@@ -300,7 +300,7 @@ impl Host for Worker {
                     _ => {}
                 }
                 tracing::debug!(stream = %stream.short(), ?event, "consumer");
-                // Fails only where nobody listens.
+                // Sending fails only if there are no receivers.
                 let _ = self.notices.send(event);
             }
         }
@@ -330,7 +330,7 @@ impl Host for Worker {
 }
 
 impl Worker {
-    /// What is new of these peers, for the machine.
+    /// Returns the catalog update for the peers in `touched`.
     fn catalog_changed(&mut self, touched: BTreeSet<PeerId>) -> Input {
         let (mut named, mut gone, mut far) = (Vec::new(), Vec::new(), Vec::new());
         for peer in touched {
@@ -390,7 +390,7 @@ impl Worker {
         self.tasks.spawn("stream reader", reader.run());
     }
 
-    /// Shows the application how it goes with each producer.
+    /// Updates the subscription table and publishes it to the application.
     fn publish(&mut self, machine: &Machine) {
         for peer in std::mem::take(&mut self.changed) {
             let Some(state) = machine.state(&peer) else {
@@ -425,13 +425,14 @@ impl Worker {
 }
 
 impl Drop for Worker {
-    /// Also where the node ends before the consumer does.
+    /// Cleans up, even if the node stops before the consumer is closed.
     fn drop(&mut self) {
         for subscription in self.attempts.values() {
             subscription.cancelled.cancel();
         }
         self.published.set(Roster::default());
-        // Before the inbox closes, so that a receiver that sees the end can read the reason.
+        // Set the reason before closing the inbox, so that a receiver that sees the end can read
+        // it.
         self.published.end(stop_reason(&self.shutdown));
         self.inbox.close();
     }

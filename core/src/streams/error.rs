@@ -1,4 +1,4 @@
-//! What can go wrong with streams.
+//! The error types of streams.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,23 +12,23 @@ use smalti_messaging::streams::segment::DATUM_LEN_MAX;
 use super::fanout::PushError;
 use crate::task::stopped::Stopped;
 
-/// It cannot be said that all is on disk.
+/// An error from [`Producer::synced`](super::Producer::synced).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NotSynced {
     /// The producer has no [durable history](crate::streams::History::durable).
-    #[error("the producer keeps nothing on disk: give it a durable history")]
+    #[error("the producer has no durable history; configure one with `History::durable`")]
     InMemory,
-    /// The producer has ended, and not all that was sent is on disk.
-    #[error("the producer has ended before all was on disk")]
+    /// The producer ended before all sent messages were durable.
+    #[error("the producer ended before all messages were durable")]
     Ended,
 }
 
-/// A consumer cannot be made.
+/// An error from building a consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConsumerError {
-    /// The criteria cannot be sent to producers.
+    /// The criteria exceed the limits.
     #[error(transparent)]
     Criteria(#[from] CriteriaError),
     /// The node is shutting down.
@@ -36,49 +36,52 @@ pub enum ConsumerError {
     ShuttingDown,
 }
 
-/// A message was not sent at once. Gives it back.
+/// An error from [`Producer::try_send`](super::Producer::try_send), which contains the unsent
+/// message.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TrySendError<D> {
-    /// What `online_when` asks for is not met, by default that somebody is subscribed.
-    #[error("nobody is there to send to")]
+    /// The producer's `online_when` condition is not met. By default, this means that no consumer
+    /// is subscribed.
+    #[error("the producer is offline: not enough consumers are subscribed")]
     Offline(D),
-    /// Nobody is subscribed, and the only consumers that are there have a type that cannot read the messages.
-    #[error("no consumer can read the messages, such as the one on {}: {difference}", peer.short())]
+    /// No consumer is subscribed, and at least one consumer has an incompatible message type.
+    #[error("no consumer can decode the messages; the consumer on {} is incompatible: {difference}", peer.short())]
     IncompatibleSchema {
         /// The message.
         message: D,
-        /// The node of one of them.
+        /// The node of one incompatible consumer.
         peer: PeerId,
         /// The schema difference. `remote` describes the consumer's type.
         difference: Arc<Difference>,
     },
-    /// The queue is full: the slowest consumer has not taken what was sent before, or the disk of a durable history or a fold is 64 MiB behind.
+    /// The queue is full, because the slowest consumer has fallen behind, or because a durable
+    /// history or a fold has a backlog of 64 MiB.
     #[error("the queue is full")]
     Full(D),
     /// The producer was closed, has stopped or could not be created.
     #[error("the producer is closed: {1}")]
     Closed(D, Stopped),
-    /// The message has no encoding.
+    /// The message cannot be encoded.
     #[error("{error}")]
     Encode {
         /// The message.
         message: D,
-        /// Why.
+        /// The encoding error.
         error: EncodeError,
     },
-    /// The message is longer than a stream takes.
-    #[error("a message of {len} bytes is longer than the {DATUM_LEN_MAX} that a stream takes")]
+    /// The encoded message exceeds [`DATUM_LEN_MAX`].
+    #[error("message of {len} bytes exceeds the maximum of {DATUM_LEN_MAX} bytes")]
     TooLarge {
         /// The message.
         message: D,
-        /// Its encoded length in bytes.
+        /// The encoded size in bytes.
         len: usize,
     },
 }
 
 impl<D> TrySendError<D> {
-    /// The message that was not sent.
+    /// Returns the message that was not sent.
     pub fn into_inner(self) -> D {
         match self {
             Self::Offline(message)
@@ -97,28 +100,28 @@ impl<D> fmt::Debug for TrySendError<D> {
     }
 }
 
-/// A message was not sent.
+/// An error from sending a message. The message was not sent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SendError {
     /// The producer was closed, has stopped or could not be created.
     #[error("the producer is closed: {0}")]
     Closed(Stopped),
-    /// Nobody is subscribed, and the only consumers that are there have a type that cannot read the messages.
-    #[error("no consumer can read the messages, such as the one on {}: {difference}", peer.short())]
+    /// No consumer is subscribed, and at least one consumer has an incompatible message type.
+    #[error("no consumer can decode the messages; the consumer on {} is incompatible: {difference}", peer.short())]
     IncompatibleSchema {
-        /// The node of one of them.
+        /// The node of one incompatible consumer.
         peer: PeerId,
         /// The schema difference. `remote` describes the consumer's type.
         difference: Arc<Difference>,
     },
-    /// The message has no encoding.
+    /// The message cannot be encoded.
     #[error(transparent)]
     Encode(EncodeError),
-    /// The message is longer than a stream takes.
-    #[error("a message of {len} bytes is longer than the {DATUM_LEN_MAX} that a stream takes")]
+    /// The encoded message exceeds [`DATUM_LEN_MAX`].
+    #[error("message of {len} bytes exceeds the maximum of {DATUM_LEN_MAX} bytes")]
     TooLarge {
-        /// Its encoded length in bytes.
+        /// The encoded size in bytes.
         len: usize,
     },
 }
@@ -137,12 +140,12 @@ impl SendError {
     }
 }
 
-/// Nothing could be received at once.
+/// An error from [`Consumer::try_recv`](super::Consumer::try_recv).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TryRecvError {
-    /// Nothing has arrived that was not taken.
-    #[error("nothing has arrived")]
+    /// No message is buffered.
+    #[error("no message is available")]
     Empty,
     /// The consumer has stopped, and all its messages have been received.
     #[error("the consumer is closed: {0}")]

@@ -1,7 +1,8 @@
-//! The state that a producer keeps of what it has sent: a fold of all its messages.
+//! The state into which a producer folds all its messages.
 //!
-//! Messages are folded beside the live path, in batches, and stay in memory until they are. So a state always stands for a place
-//! in the sequence, and a consumer that asks for it is sent the state and what came after that place.
+//! A background task folds messages in batches, and the messages stay in memory until then. A state
+//! therefore always corresponds to a sequence number. A view receives the state, followed by the
+//! messages from that sequence number on.
 
 use std::any::type_name;
 use std::future::poll_fn;
@@ -23,25 +24,30 @@ use tokio_util::sync::CancellationToken;
 use super::fanout::Fanout;
 use crate::runtime::{Runtime, run_blocking};
 
-/// The longest state, encoded, in bytes.
+/// The maximum size in bytes of an encoded state.
 pub(super) const STATE_LEN_MAX: usize = 64 << 20;
-/// How long a message waits to be folded, where nobody asks for the state.
+/// The delay before messages are folded, unless a view requests the state.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// States that are sent at the same time. Further views wait.
+/// The maximum number of concurrent state transfers. Further views wait.
 const SENDING_MAX: usize = 16;
-/// How long an encoded state is given to others as well.
+/// The time for which an encoded state is cached for other views.
 const SHARED_FOR: Duration = Duration::from_secs(1);
-/// What is folded at a time, in bytes, about.
+/// The approximate size in bytes of a batch.
 const BATCH_LEN: usize = 1 << 20;
 
-/// A state that follows from the messages of a producer, such as an order book from its orders.
+/// A state that is computed from a producer's messages, such as an order book from orders.
 ///
-/// A producer [keeps](super::ProducerBuilder::with_fold) it, and a [`View`](super::View) elsewhere is sent it once and then folds what is new. Both must come to the same: the state
-/// depends on the messages and their order alone, and on no clock, randomness or order of a hash map. Its type must be the same on both nodes.
+/// A producer [maintains](super::ProducerBuilder::with_fold) the state. A [`View`](super::View)
+/// receives one snapshot of it, and then folds the later messages locally.
 ///
+/// The fold must be deterministic. The state may depend only on the messages and their order, and
+/// not on clocks, randomness or the iteration order of a hash map. Both nodes must use the same
+/// state type.
+///
+/// # Examples
 /// ```
 /// use serde::{Deserialize, Serialize};
-/// use smalti_core::streams::Fold;
+/// use smalti::streams::Fold;
 ///
 /// #[derive(Serialize, Deserialize)]
 /// struct Trade {
@@ -58,18 +64,18 @@ const BATCH_LEN: usize = 1 << 20;
 /// }
 /// ```
 pub trait Fold<D>: Clone + Default + Serialize + DeserializeOwned + Send + Sync + 'static {
-    /// Takes in the next message.
+    /// Applies the next message to the state.
     fn fold(&mut self, message: D);
 }
 
-/// A state of any type.
+/// A type-erased folded state.
 pub(super) trait State: Send {
     fn fold(&mut self, message: Bytes);
-    /// Its encoding; `None` where it has none.
+    /// Encodes the state. Returns `None` if encoding fails or the result is too large.
     fn encode(&self) -> Option<Bytes>;
 }
 
-/// The state of a producer of `D`.
+/// The state `S` of a producer of `D`.
 pub(super) struct Folded<D, S> {
     state: S,
     message: PhantomData<fn(D)>,
@@ -116,32 +122,33 @@ impl<D: Datum, S: Fold<D>> State for Folded<D, S> {
     }
 }
 
-/// What a producer folds its messages into.
+/// The folded state of a producer, and its snapshot cache.
 pub(super) struct Folding {
-    /// Tells states of different types apart.
+    /// The schema digest of the state type.
     pub(super) schema: Digest,
     inner: Mutex<Inner>,
-    /// States that may be on their way at the same time: each may be long, and its consumer slow.
+    /// Limits concurrent state transfers, because states may be large and consumers may be slow.
     places: Arc<Semaphore>,
 }
 
 struct Inner {
     state: Box<dyn State>,
-    /// What was encoded last, for others who come at the same time.
+    /// The most recent snapshot and its creation time, for views that subscribe at about the same
+    /// time.
     encoded: Option<(Instant, Encoded)>,
 }
 
 #[derive(Clone)]
 struct Encoded {
     state: Bytes,
-    /// The message that comes after it.
+    /// The sequence number of the first message that the state does not include.
     next: u64,
 }
 
-/// A state that is on its way to a consumer.
+/// A snapshot that is being sent to a view.
 pub(super) struct Snapshot {
     pub(super) state: Bytes,
-    /// The message that comes after it.
+    /// The sequence number of the first message that the state does not include.
     pub(super) next: u64,
     _place: OwnedSemaphorePermit,
 }
@@ -158,7 +165,7 @@ impl Folding {
         }
     }
 
-    /// Folds what the producer sends until it ends.
+    /// Folds messages until the producer ends.
     pub(super) async fn run(
         self: Arc<Self>,
         fanout: Arc<Fanout>,
@@ -166,7 +173,7 @@ impl Folding {
         retire: CancellationToken,
     ) {
         while poll_fn(|cx| fanout.poll_behind(Follower::Fold, cx)).await {
-            let pause = runtime.sleep_until(runtime.now() + INTERVAL, "batch of a fold");
+            let pause = runtime.sleep_until(runtime.now() + INTERVAL, "fold batch delay");
             crate::select! {
                 () = retire.cancelled() => {},
                 () = pause => {},
@@ -174,7 +181,8 @@ impl Folding {
             let (folding, of) = (self.clone(), fanout.clone());
             let folded = run_blocking(&*runtime, "fold messages", move || folding.advance(&of));
             if folded.await != Some(true) {
-                // The application's code has panicked, which was reported. Messages flow without it.
+                // The application's fold has panicked, which has already been reported. The stream
+                // continues without it.
                 fanout.follow_no_more(Follower::Fold);
                 return;
             }
@@ -183,21 +191,22 @@ impl Folding {
         // earlier may not have taken its snapshot yet.
     }
 
-    /// Folds what was sent; `false` where that has panicked before.
+    /// Folds all pending messages. Returns `false` if the fold has panicked earlier.
     fn advance(&self, fanout: &Fanout) -> bool {
         self.inner
             .lock()
             .is_ok_and(|mut inner| catch_up(&mut *inner.state, fanout).is_some())
     }
 
-    /// The state as it is now, or was a moment ago. The subscription begins at the message after it. `None` where there is none any more.
+    /// Returns a current or recently cached snapshot, and moves the subscription `id` to the
+    /// message after it. Returns `None` if the state is unavailable.
     pub(super) async fn begin(
         self: Arc<Self>,
         fanout: Arc<Fanout>,
         runtime: &dyn Runtime,
         id: SubscriptionId,
     ) -> Option<Snapshot> {
-        // It is never closed.
+        // The semaphore is never closed.
         let place = self.places.clone().acquire_owned().await.ok()?;
         let now = runtime.now();
         let taking = run_blocking(runtime, "encode a state", move || {
@@ -229,14 +238,15 @@ impl Folding {
     }
 }
 
-/// Folds all that was sent by now, and no more, however much follows; gives the message that comes next.
+/// Folds the messages that were sent before this call, and returns the next sequence number. The
+/// bound ensures that the call returns even if the producer keeps sending.
 fn catch_up(state: &mut dyn State, fanout: &Fanout) -> Option<u64> {
     let until = fanout.next();
     let mut folded = 0;
     loop {
         let (frames, end) = fanout.take_behind(Follower::Fold, BATCH_LEN)?;
         if frames.is_empty() || folded >= until {
-            // What was taken and not folded is given again.
+            // A batch that was taken but not marked as processed is returned again next time.
             return Some(if frames.is_empty() { end } else { folded });
         }
         for mut segment in segments(frames.into_iter().flatten()) {
@@ -249,25 +259,30 @@ fn catch_up(state: &mut dyn State, fanout: &Fanout) -> Option<u64> {
     }
 }
 
-/// A message that belongs to a key, for [`Latest`].
+/// A message that has a key, for use with [`Latest`].
+///
+/// See [`Latest`] for an example.
 pub trait Keyed {
-    /// What it belongs to.
+    /// The type of the key.
     type Key: Clone + Ord + Send + Sync + 'static;
 
-    /// Its key.
+    /// Returns the key of the message.
     fn key(&self) -> Self::Key;
 
-    /// Whether the message says that there is nothing under its key any more. Default: no.
+    /// Returns whether the message is a tombstone, which removes its key. The default is `false`.
     fn is_removal(&self) -> bool {
         false
     }
 }
 
-/// The last message of each key, unless that [removes](Keyed::is_removal) it.
+/// A [`Fold`] that stores the latest message for each key, like a compacted topic.
 ///
+/// A [tombstone](Keyed::is_removal) removes its key.
+///
+/// # Examples
 /// ```
 /// use serde::{Deserialize, Serialize};
-/// use smalti_core::streams::{Fold, Keyed, Latest};
+/// use smalti::streams::{Fold, Keyed, Latest};
 ///
 /// #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 /// struct Price {
@@ -294,7 +309,7 @@ pub trait Keyed {
 #[derive(Clone, Debug)]
 pub struct Latest<T: Keyed>(im::OrdMap<T::Key, T>);
 
-/// As the list of messages: their keys follow from them.
+/// Serializes only the messages, because the keys can be derived from them.
 impl<T: Keyed + Clone + Serialize> Serialize for Latest<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(self.0.values())
@@ -316,7 +331,7 @@ impl<T: Keyed> Default for Latest<T> {
 }
 
 impl<T: Keyed + Clone> Latest<T> {
-    /// The last message of `key`.
+    /// Returns the latest message with `key`.
     #[must_use]
     pub fn get<Q>(&self, key: &Q) -> Option<&T>
     where
@@ -326,7 +341,7 @@ impl<T: Keyed + Clone> Latest<T> {
         self.0.get(key)
     }
 
-    /// The last message of each key, in the order of keys.
+    /// Returns an iterator over the keys and their latest messages, in key order.
     pub fn iter(&self) -> impl Iterator<Item = (&T::Key, &T)> {
         self.0.iter()
     }

@@ -1,4 +1,5 @@
-//! The public handle of streams, and what a node's producers share.
+//! The [`Streams`] handle, the registry of local producers, and the handling of subscription
+//! requests.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -32,10 +33,12 @@ use crate::runtime::Disk;
 use crate::task::Tasks;
 use crate::tickets::{Gate, Gates};
 
-/// How long a consumer waits until its node is known: what the catalog says of it, and its tickets. Shorter than consumers wait for an answer.
+/// The maximum time to wait for a consumer's catalog entry and ticket validation. It is shorter
+/// than the consumer's reply timeout.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What consumers say to producers. The way back is not of messages.
+/// The subscription protocol. Only the consumer's request is a typed message, and the producer
+/// writes raw frames.
 pub(crate) struct Subscriptions;
 
 impl Protocol for Subscriptions {
@@ -45,13 +48,30 @@ impl Protocol for Subscriptions {
     type Message = SubscribeFrom;
 }
 
-/// Produces and consumes streams of messages. A clone is the same node's.
+/// The entry point for creating producers, consumers and views.
+///
+/// [`Network::streams`](crate::Network::streams) returns this handle. Clones refer to the same
+/// node.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// use futures_util::SinkExt;
+///
+/// let streams = network.streams();
+/// let mut consumer = streams.consume::<String>();
+/// let mut producer = streams.produce::<String>();
+///
+/// producer.send("hello".to_owned()).await?;
+/// println!("{:?}", consumer.recv().await);
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 #[doc(alias("pubsub", "topic"))]
 pub struct Streams(pub(super) Arc<Shared>);
 
 pub(super) struct Shared {
-    /// Workers, readers and writers.
+    /// The tasks of all workers, readers and writers.
     pub(super) tasks: Tasks,
     pub(super) connections: Connections,
     pub(super) discovery: Discovery,
@@ -75,29 +95,29 @@ pub(super) struct Registry {
 
 pub(super) struct Registered {
     pub(super) schema: Digest,
-    /// The schema as bytes, for consumers of other types; none where it cannot be told.
+    /// The encoded schema for consumers of other types, if the type has a description.
     pub(super) description: Option<Bytes>,
-    /// What its history is called on disk.
+    /// The name of the durable history.
     pub(super) history: Option<String>,
     pub(super) handle: Weak<Handle>,
     pub(super) requests: mpsc::Sender<Event>,
     pub(super) admission: Admission,
     pub(super) archive: Option<Arc<Archive>>,
-    /// The state that it folds its messages into.
+    /// The schema digest of the folded state.
     pub(super) state: Option<Digest>,
     pub(super) generation: u64,
 }
 
-/// What has to be known of a consumer's node before it is accepted or refused.
+/// The information about a consumer's node that a producer requires before it decides on a request.
 #[derive(Clone)]
 pub(super) struct Admission {
-    /// The tickets that it has.
+    /// The gate that validates the node's tickets.
     pub(super) gate: Option<Gate>,
-    /// What the catalog says of it.
+    /// Whether the producer has predicates, which require the node's catalog entry.
     pub(super) reads_entries: bool,
 }
 
-/// What this node produces as a stream.
+/// The data of a registered producer that is needed to handle a request.
 struct Produced {
     schema: Digest,
     description: Option<Bytes>,
@@ -107,7 +127,7 @@ struct Produced {
     state: Option<Digest>,
 }
 
-/// Starts to answer those who want to subscribe.
+/// Starts accepting subscription requests.
 pub(crate) fn start(
     tasks: &Tasks,
     connections: &Connections,
@@ -131,7 +151,8 @@ pub(crate) fn start(
     streams
 }
 
-/// The name of a stream of `D` for people: what the application has named it by, or else its messages' type.
+/// Returns the display name of a stream, which is the name of its id or otherwise of its message
+/// type.
 pub(super) fn name<D: Datum>(stream: StreamId) -> String {
     let by_type = || D::description().and_then(Schema::name).map(str::to_owned);
     let name = stream.name().map(str::to_owned).or_else(by_type);
@@ -139,19 +160,18 @@ pub(super) fn name<D: Datum>(stream: StreamId) -> String {
 }
 
 impl Streams {
-    /// Ends all producers and consumers; completes when consumers elsewhere have taken what was queued for
-    /// them.
+    /// Closes all producers and consumers, and waits until the producers have drained.
     pub(crate) async fn shut_down(&self) {
         self.0.shutdown.cancel();
         self.0.tasks.ended().await;
     }
 
-    /// Lets go of the data directory, once no task of the node runs any more.
+    /// Releases the data directory. Call this after all tasks of the node have ended.
     pub(crate) fn close_disk(&self) {
         self.0.disk.close();
     }
 
-    /// A producer has ended, or is about to: others may take its place.
+    /// Unregisters a producer that is closing, so that a new producer can replace it.
     pub(super) fn retired(&self, stream: StreamId, generation: u64) {
         let mut registry = self.registry();
         if registry
@@ -168,7 +188,7 @@ impl Streams {
         self.0.registry.lock().ignore_poison()
     }
 
-    /// What was counted of the node's streams.
+    /// Returns the metrics of the node's streams.
     pub(crate) fn metrics(&self) -> Vec<StreamMetrics> {
         let mut streams = self.0.meters.read(StreamMetrics::new);
         let registry = self.registry();
@@ -183,7 +203,7 @@ impl Streams {
         streams
     }
 
-    /// The consumers that are there and cannot read what this node produces.
+    /// Returns the incompatible consumers of this node's producers.
     pub(crate) fn unread(&self) -> Vec<(StreamId, PeerId, Difference)> {
         let registry = self.registry();
         let producers = registry.producers.iter();
@@ -198,7 +218,7 @@ impl Streams {
         unread.collect()
     }
 
-    /// Answers peers that open streams.
+    /// Accepts incoming subscription requests.
     async fn accept(self, listener: Listener<Subscriptions>) {
         let tasks = self.0.tasks.clone();
         let answer = |link, request, permit| self.answer(link, request, permit);
@@ -256,10 +276,10 @@ impl Streams {
             .await;
         let is_past = beginning != Beginning::Now;
         if let Some(archive) = produced.archive.filter(|_| is_past) {
-            let (opened, reason) = (archive.opened(), "files of a history");
+            let (opened, reason) = (archive.opened(), "history files to open");
             let opened = self.0.tasks.timeout(ADMISSION_TIMEOUT, reason, opened);
             if opened.await.is_none() {
-                // It asks again, and is not to miss what is there.
+                // Make the consumer retry, so that it does not miss the history.
                 request.answer.send.reset(CloseCode::TIMED_OUT);
                 return;
             }
@@ -273,7 +293,8 @@ impl Streams {
         }
     }
 
-    /// Completes when it is known whether a consumer's node is accepted, or after a while: it is refused then.
+    /// Waits until the consumer's node can be accepted or rejected. After a timeout, the worker
+    /// rejects a node that is still unknown.
     async fn await_admission(
         &self,
         peer: &PeerId,
@@ -288,14 +309,14 @@ impl Streams {
             return;
         }
         let decided = async {
-            // A node that has just started may come before what it says of itself.
+            // The request of a newly started node can arrive before its catalog entry.
             let mut catalog = self.0.discovery.catalog_watch();
             let _ = catalog.wait_for(|it| it.get(peer).is_some()).await;
             if let Some(gate) = gate {
                 gate.authorize(peer, tickets).await;
             }
         };
-        let reason = "whether a node may consume";
+        let reason = "consumer authorization";
         let _ = self
             .0
             .tasks
@@ -320,7 +341,7 @@ impl Streams {
         &self.0.tasks
     }
 
-    /// This node's id.
+    /// Returns the id of this node.
     #[must_use]
     pub fn local_id(&self) -> PeerId {
         self.0.discovery.local_id()

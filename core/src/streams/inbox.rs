@@ -1,7 +1,7 @@
-//! The queue of a consumer: segments of all its producers, in the order of their arrival.
+//! The receive queue of a consumer, which holds the segments of all producers in order of arrival.
 //!
-//! A task that reads from a producer waits here while the queue is full, in turn with others, so that the connection's flow
-//! control holds the producer back. Messages are decoded when the application takes them.
+//! While the queue is full, reader tasks wait in FIFO order, and the connection's flow control
+//! applies backpressure to the producers. Messages are decoded when the application receives them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -16,22 +16,22 @@ use smalti_messaging::streams::segment::Segment;
 use super::capacity::Capacity;
 use super::subscription::Subscription;
 
-/// What a segment takes beside its messages, in bytes: also one without any.
+/// The memory overhead in bytes of a segment, including an empty one.
 const DELIVERY_COST: usize = 256;
 
-/// A segment, and who has sent it.
+/// A segment and the subscription that it arrived on.
 pub(super) struct Delivery {
     pub(super) segment: Segment,
     pub(super) from: Arc<Subscription>,
 }
 
 impl Delivery {
-    /// What it takes in the queue, in bytes, about.
+    /// Returns the approximate memory use in bytes.
     fn cost(&self) -> usize {
         self.segment.len() + self.from.described + DELIVERY_COST
     }
 
-    /// The producer, and its message that comes next.
+    /// Returns the producer and the position of the next message.
     pub(super) fn place(&self) -> Option<(PeerId, Place)> {
         let instance = *self.from.instance.get()?;
         let next = self.segment.next_sequence();
@@ -41,7 +41,7 @@ impl Delivery {
 
 pub(super) struct Inbox {
     state: Mutex<State>,
-    /// Above it nothing more is taken in. One segment always is.
+    /// The limit at which readers wait. An empty queue always accepts a segment.
     capacity: Capacity,
 }
 
@@ -51,10 +51,10 @@ struct State {
     messages: u64,
     bytes: usize,
     application: Option<Waker>,
-    /// Subscriptions that put in messages, and what of each producer's sequence they have put in.
+    /// The range of messages that each active subscription has enqueued.
     spans: BTreeMap<AttemptId, Span>,
-    /// The tasks that wait for room, the first to come first. Room is given in turn: a producer that always has more to send
-    /// would else take it from the others, who hold them to be too slow.
+    /// The readers that are waiting for capacity, in FIFO order. Otherwise a busy producer could
+    /// starve the other producers, which would then disconnect the consumer as too slow.
     readers: VecDeque<(AttemptId, Waker)>,
     closed: bool,
 }
@@ -64,7 +64,7 @@ impl State {
         !capacity.is_reached(self.messages, self.bytes)
     }
 
-    /// Keeps a place for who waits, the one it has already where it has one.
+    /// Adds a reader to the waiting list, or updates its waker if it is already waiting.
     fn wait(&mut self, attempt: AttemptId, cx: &Context<'_>) {
         match self.readers.iter_mut().find(|(of, _)| *of == attempt) {
             Some((_, waker)) => waker.clone_from(cx.waker()),
@@ -72,20 +72,21 @@ impl State {
         }
     }
 
-    /// Whether nobody waits before `attempt`.
+    /// Returns whether no other reader is waiting ahead of `attempt`.
     fn is_turn_of(&self, attempt: AttemptId) -> bool {
         self.readers
             .front()
             .is_none_or(|(first, _)| *first == attempt)
     }
 
-    /// Gives up the place of `attempt`.
+    /// Removes `attempt` from the waiting list.
     fn leave(&mut self, attempt: AttemptId) -> Option<Waker> {
         let place = self.readers.iter().position(|(of, _)| *of == attempt)?;
         self.readers.remove(place).map(|(_, waker)| waker)
     }
 
-    /// The task to be woken after any change: no other is until it has taken its turn, or given it up.
+    /// Returns the reader to wake after a change. No other reader is woken until this one has
+    /// pushed or left.
     fn next_reader(&self, capacity: Capacity) -> Option<Waker> {
         let (_, waker) = self.readers.front()?;
         self.has_room(capacity).then(|| waker.clone())
@@ -104,12 +105,12 @@ impl Inbox {
         self.state.lock().ignore_poison()
     }
 
-    /// The size of the segments that wait for the application, in bytes, about.
+    /// Returns the approximate size of the queued segments in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.lock().bytes
     }
 
-    /// Lets a subscription put in messages.
+    /// Registers a subscription, so that it can push segments.
     pub(super) fn begin(&self, attempt: AttemptId, accepted: Place) {
         let next = accepted.next;
         let span = Span {
@@ -120,19 +121,20 @@ impl Inbox {
         self.lock().spans.insert(attempt, span);
     }
 
-    /// What a subscription puts in from now on is of another life of the producer.
+    /// Records that a subscription continues in another run of the producer.
     pub(super) fn enter(&self, attempt: AttemptId, accepted: Place) {
         if let Some(span) = self.lock().spans.get_mut(&attempt) {
             (span.accepted, span.next) = (accepted, accepted.next);
         }
     }
 
-    /// Takes in nothing more of a subscription; gives what it has put in, where it had begun.
+    /// Unregisters a subscription. Returns the range that it has enqueued, or `None` if it never
+    /// started.
     pub(super) fn end(&self, attempt: AttemptId) -> Option<Span> {
         let mut state = self.lock();
         let left = state.leave(attempt);
         let span = state.spans.remove(&attempt);
-        // It may have been its turn.
+        // The removed reader may have been first in line.
         let next = state.next_reader(self.capacity);
         drop(state);
         drop(left);
@@ -140,8 +142,8 @@ impl Inbox {
         span
     }
 
-    /// Puts in what `delivery` holds, once there is room. What comes of a subscription that has ended is
-    /// dropped.
+    /// Enqueues `delivery` once there is capacity. The delivery is dropped if its subscription has
+    /// ended.
     pub(super) fn poll_push(
         &self,
         cx: &Context<'_>,
@@ -176,7 +178,7 @@ impl Inbox {
         Poll::Ready(())
     }
 
-    /// The oldest segment; `None` once the consumer is closed and all has been taken.
+    /// Polls for the oldest segment. Returns `None` if the inbox is closed and empty.
     pub(super) fn poll_take(&self, cx: &Context<'_>) -> Poll<Option<Delivery>> {
         let mut state = self.lock();
         let Some(delivery) = state.deliveries.pop_front() else {
@@ -194,7 +196,7 @@ impl Inbox {
         Poll::Ready(Some(delivery))
     }
 
-    /// Takes in nothing more. What is there can still be taken.
+    /// Stops accepting segments. The queued segments can still be taken.
     pub(super) fn close(&self) {
         let mut state = self.lock();
         state.closed = true;
@@ -248,7 +250,7 @@ mod tests {
         inbox.poll_push(&cx, ATTEMPT, &mut delivery).is_ready()
     }
 
-    /// Waits, or puts in one message, for one of several subscriptions.
+    /// Tries to push one message for `attempt`, and returns whether that succeeded.
     fn push_as(inbox: &Inbox, attempt: AttemptId, waker: &Waker) -> bool {
         let mut delivery = delivery(0, 1);
         inbox
@@ -294,7 +296,7 @@ mod tests {
         for turn in [one, other, third, one, other] {
             assert_eq!(take(&inbox), Some(0));
             for attempt in [one, other, third] {
-                // The task that is asked first, and asks at once for more.
+                // A reader that is polled first, or again immediately, cannot jump the queue.
                 let pushed = push_as(&inbox, attempt, noop);
                 assert_eq!(
                     pushed,

@@ -20,18 +20,15 @@ use smalti_messaging::datum::{Datum, DecodeError, EncodeError};
 /// Control characters are escaped, so the text is safe to print.
 ///
 /// # Examples
-/// ```
-/// # use smalti_core as smalti;
-/// use smalti::Network;
-/// use smalti::streams::{ConsumerError, Json};
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::streams::Json;
 ///
-/// async fn tap(network: &Network) -> Result<(), ConsumerError> {
-///     let mut orders = network.streams().consumer::<Json>().with_stream_id("orders").build()?;
-///     while let Some(order) = orders.recv().await {
-///         println!("{order}");
-///     }
-///     Ok(())
+/// let mut orders = network.streams().consumer::<Json>().with_stream_id("orders").build()?;
+/// while let Some(order) = orders.recv().await {
+///     println!("{order}");
 /// }
+/// # Ok(()) }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Json(String);

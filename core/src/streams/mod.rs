@@ -1,11 +1,49 @@
-//! Typed messages, from producers to the consumers that find them.
+//! Typed publish/subscribe without a broker.
+//!
+//! A [`Producer`] announces its stream through gossip. Each [`Consumer`] of the stream discovers
+//! the producers and subscribes to them directly. A message can be of any type that implements
+//! [`Datum`], which includes all serde types. By default, the stream id is derived from the name of
+//! that type.
+//!
+//! - [`Criteria`] filter messages at the producer.
+//! - A [`History`] retains messages in memory or on disk, for late and slow consumers.
+//! - A [`View`] replicates a state that a producer computes from its messages with a [`Fold`].
+//!
+//! # Examples
+//! ```no_run
+//! # async fn example(a: smalti::Network, b: smalti::Network)
+//! #     -> Result<(), Box<dyn std::error::Error>> {
+//! use futures_util::SinkExt;
+//! use serde::{Deserialize, Serialize};
+//!
+//! #[derive(Debug, Serialize, Deserialize)]
+//! struct Price {
+//!     cents: u64,
+//! }
+//!
+//! let mut producer = a.streams().produce::<Price>();
+//! let mut consumer = b.streams().consume::<Price>();
+//!
+//! // Sending waits until a consumer has subscribed.
+//! producer.send(Price { cents: 950 }).await?;
+//! println!("{:?}", consumer.recv().await);
+//! # Ok(()) }
+//! ```
+//!
+//! # Guarantees
+//! - **Ordering:** a consumer receives the messages of each producer in the order in which they
+//!   were sent. There is no order between producers.
+//! - **At-most-once delivery:** a consumer receives no message twice. Messages that are sent while
+//!   it is disconnected are lost, unless the producer's history still retains them.
+//! - **Gap detection:** missed messages are reported as [`ConsumerEvent::Lagged`].
+//! - **Backpressure:** all queues are bounded, so sending waits for the slowest consumer. By
+//!   default, a consumer that blocks the queue for 1 s is disconnected, or served from the history
+//!   if there is one.
 
-// Streams on a node: workers that run the machines, queues that messages go through, and the handles.
-//
-// The way of a message: encoded once into the fan-out queue of its producer, written from there to each
-// consumer by a task of its own, read on the other node into the consumer's inbox, and decoded when
-// the application takes it. Each queue is bounded, and each waits for the next: an application that does not
-// take its messages is felt by the producer.
+// A message is encoded once into its producer's fan-out queue. One writer task per subscription
+// sends it to the consumer's node, on which a reader task puts it into the consumer's inbox. It is
+// decoded when the application receives it. Each queue is bounded and waits for the next one, so
+// backpressure propagates from the application to the producer.
 
 mod answer;
 pub(crate) mod archive;

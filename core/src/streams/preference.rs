@@ -1,4 +1,4 @@
-//! Which producers a consumer prefers, where it does not want all.
+//! The preferences by which a consumer with a producer limit ranks producers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,17 +8,17 @@ use smalti_base::time::Duration;
 use smalti_discovery::PeerEntry;
 use smalti_messaging::streams::consumer::{Cost, Part};
 
-/// One thing that speaks for a producer, or against it.
+/// One criterion for ranking producers.
 pub(super) enum Preference {
-    /// It is near.
+    /// Prefers a lower round-trip time.
     Near,
-    /// It has these tags.
+    /// Prefers producers that have more of these tags.
     Tags(BTreeSet<Tag>),
-    /// What the application says.
+    /// Prefers a lower result of the application's cost function.
     By(Arc<dyn Fn(&PeerEntry) -> u64 + Send + Sync>),
 }
 
-/// What speaks against the producer with this entry.
+/// Returns the cost of the producer with the given entry and round-trip time.
 pub(super) fn cost(preferences: &[Preference], entry: &PeerEntry, rtt: Option<Duration>) -> Cost {
     let part = |preference: &Preference| match preference {
         Preference::Near => Part::Rtt(rtt),

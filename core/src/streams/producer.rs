@@ -1,4 +1,4 @@
-//! The producing end, as applications see it.
+//! The public API of producers.
 
 use std::future::poll_fn;
 use std::marker::PhantomData;
@@ -39,36 +39,51 @@ use crate::task::events::{BACKLOG, Events};
 use crate::task::stopped::Stopped;
 use crate::tickets::{TicketValidator, Validators};
 
-/// How often in a row a `Sink` is ready before it lets the executor's other tasks run: where nobody
-/// consumes, or everybody at once, it would never wait by itself.
+/// The number of consecutive sends after which a `Sink` yields to the executor. Without consumers,
+/// or with very fast ones, it would otherwise never yield.
 const READY_MAX: u32 = 1_024;
 
-/// So many messages of a batch are put into the queue at a time, while nobody else has access to it.
+/// The number of messages of a batch that are enqueued per lock acquisition.
 const TOGETHER: usize = 256;
 
-/// Sends messages to all who consume their stream.
+/// The sending end of a stream.
 ///
-/// A clone is another handle of the same producer. It is a [`Sink`], which waits while nobody is there to
-/// send to and while the queue is full; [`try_send`](Self::try_send) says so instead. Where somebody is there, but nobody whose
-/// type can read the messages, both fail with an error that names the difference; they may be called again. What was sent leaves by itself:
-/// flushing does nothing more. Messages of one handle arrive in the order in which they were sent.
+/// A producer implements [`Sink`]. Sending waits while the producer is
+/// [offline](ProducerBuilder::online_when) or its queue is full, whereas
+/// [`try_send`](Self::try_send) returns an error. If the producer is offline and the only known
+/// consumers have an incompatible type, both fail with an error that describes the difference, and
+/// can be retried.
 ///
-/// When the last handle is dropped or closed the producer ends: consumers are given some seconds to take what
-/// is queued, and the stream is no longer announced. A new producer of the stream can be built
-/// immediately, also with the same durable history.
+/// Clones are handles to the same producer. Messages sent through one handle arrive in order. They
+/// are transmitted automatically, so flushing has no effect.
+///
+/// When the last handle is dropped or closed, the stream is no longer announced, and consumers have
+/// 5 s to receive the queued messages. A new producer of the stream can be built immediately, even
+/// with the same durable history.
 ///
 /// # Cancel safety
 /// If the future of `SinkExt::send` is dropped before it completes, the message is dropped and has
 /// not been sent. If the future of `SinkExt::close` is dropped after its first poll, the handle is
 /// closed and the queued messages are still delivered.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// use futures_util::SinkExt;
+///
+/// let mut producer = network.streams().produce::<String>();
+/// producer.send("hello".to_owned()).await?;
+/// producer.close().await?;
+/// # Ok(()) }
+/// ```
 #[doc(alias("publish", "publisher"))]
 pub struct Producer<D> {
     core: Arc<Core>,
-    /// Keeps the producer from ending; `None` once this handle is closed.
+    /// Keeps the producer open. `None` after this handle has been closed.
     handle: Option<Arc<Handle>>,
-    /// Names this handle among those who wait for room.
+    /// The id of this handle among the blocked senders.
     sender: u64,
-    /// How often in a row this handle was ready.
+    /// The number of sends since this handle last yielded.
     ready: u32,
     message: PhantomData<fn(D)>,
 }
@@ -85,10 +100,26 @@ impl<D: Datum> Producer<D> {
         }
     }
 
-    /// Sends `message` if that is possible at once.
+    /// Sends `message` without waiting.
     ///
     /// # Errors
-    /// [`TrySendError`], which gives the message back.
+    /// On any error, the message has not been sent and is returned in the error.
+    ///
+    /// - [`TrySendError::Offline`] if the producer is offline, or
+    ///   [`TrySendError::IncompatibleSchema`] if it is offline and has only incompatible consumers.
+    /// - [`TrySendError::Full`] if the queue is full.
+    /// - [`TrySendError::Closed`] if this handle or the producer is closed.
+    /// - [`TrySendError::Encode`] or [`TrySendError::TooLarge`] if the message cannot be encoded or
+    ///   exceeds 16 MiB.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(producer: smalti::Producer<u64>) {
+    /// if let Err(error) = producer.try_send(42) {
+    ///     eprintln!("dropped a sample: {error}");
+    /// }
+    /// # }
+    /// ```
     pub fn try_send(&self, message: D) -> Result<(), TrySendError<D>> {
         if self.handle.is_none() {
             return Err(TrySendError::Closed(message, Stopped::Closed));
@@ -110,16 +141,27 @@ impl<D: Datum> Producer<D> {
         })
     }
 
-    /// Sends all of `messages`, in order, and waits while the queue is full and while nobody is there to send to.
+    /// Sends all `messages` in order, and waits while the producer is offline or its queue is full.
     ///
-    /// For small messages this is several times as fast as to send them one by one. [`Consumer::recv_many`](super::Consumer::recv_many) is its other end.
+    /// For small messages, this is several times faster than sending them individually. See also
+    /// [`Consumer::recv_many`](super::Consumer::recv_many).
     ///
     /// # Errors
-    /// [`SendError`]. All messages before the one that could not be sent are sent, and none after it.
+    /// Returns [`SendError`] if the producer is closed or has only incompatible consumers, or if a
+    /// message cannot be encoded or exceeds 16 MiB. All messages before the failed one have been
+    /// sent, and none after it.
     ///
     /// # Cancel safety
     /// If the future is dropped, a prefix of `messages` has been sent and the rest is dropped. The
     /// producer remains usable.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(mut producer: smalti::Producer<u64>)
+    /// #     -> Result<(), smalti::streams::SendError> {
+    /// producer.send_many(0..1_000).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn send_many(
         &mut self,
         messages: impl IntoIterator<Item = D>,
@@ -172,7 +214,7 @@ impl<D> Producer<D> {
         self.core.roster.stopped().unwrap_or(Stopped::ShutDown)
     }
 
-    /// Whether this handle may go on; now and then it lets the executor's other tasks run first.
+    /// Checks that this handle is open, and periodically yields to the executor.
     fn poll_turn(&mut self, cx: &Context<'_>) -> Poll<Result<(), SendError>> {
         if self.handle.is_none() {
             return Poll::Ready(Err(SendError::Closed(Stopped::Closed)));
@@ -185,40 +227,68 @@ impl<D> Producer<D> {
         Poll::Ready(Ok(()))
     }
 
-    /// The stream.
+    /// Returns the id of the stream.
     #[must_use]
     pub fn stream_id(&self) -> StreamId {
         self.core.stream
     }
 
-    /// Conditions on who consumes.
+    /// Returns a factory for conditions on this producer's subscriptions.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(producer: smalti::Producer<u64>)
+    /// #     -> Result<(), smalti::streams::Stopped> {
+    /// producer.when().subscribed().minimum_of(3).await?;
+    /// # Ok(()) }
+    /// ```
     pub fn when(&self) -> When {
         When::new(self.core.roster.clone())
     }
 
-    /// Whether messages can be sent: what `online_when` asks for is met.
+    /// Returns whether the [`online_when`](ProducerBuilder::online_when) condition is met, so that
+    /// messages can be sent.
     #[must_use]
     pub fn is_online(&self) -> bool {
         self.core.roster.get().is_online()
     }
 
-    /// How it goes with each consumer.
+    /// Returns the state and counters of each subscription.
     #[must_use]
     pub fn stats(&self) -> Stats {
         self.core.roster.get().stats(self.core.runtime.now())
     }
 
-    /// The nodes of the consumers that are subscribed now, each once for each of its consumers.
+    /// Returns the nodes of the subscribed consumers. A node appears once for each of its
+    /// consumers.
     #[must_use]
     pub fn consumers(&self) -> Vec<PeerId> {
         self.core.roster.get().peers().collect()
     }
 
-    /// Completes when all that was sent before the call, by any handle, is on disk, and outlives a crash. It is written at once then, without waiting for more. While
-    /// the disk is full or fails this goes on waiting: use a time-out. Cancellation safe.
+    /// Waits until all messages that any handle sent before this call are durable.
+    ///
+    /// The messages are synced immediately, without the usual batching delay. If the disk is full
+    /// or failing, this method waits indefinitely, so use a timeout.
     ///
     /// # Errors
-    /// [`NotSynced`] where nothing is written to disk, or the producer has ended before all was.
+    /// - [`NotSynced::InMemory`] if the producer has no durable history.
+    /// - [`NotSynced::Ended`] if the producer ended first. Some of the messages may be durable.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::streams::History;
+    ///
+    /// let history = History::durable("audit");
+    /// let producer = network.streams().producer::<String>().with_history(history).build()?;
+    /// producer.try_send("user created".to_owned())?;
+    /// producer.synced().await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn synced(&self) -> Result<(), NotSynced> {
         let archive = self.core.archive.as_ref().ok_or(NotSynced::InMemory)?;
         if archive.synced(self.core.fanout.next()).await {
@@ -228,7 +298,19 @@ impl<D> Producer<D> {
         }
     }
 
-    /// What happens from now on: who subscribes, who leaves, who is refused.
+    /// Returns a receiver of future events, such as new, ended and refused subscriptions.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(producer: smalti::Producer<String>) {
+    /// use futures_util::StreamExt;
+    ///
+    /// let mut events = producer.events();
+    /// while let Some(event) = events.next().await {
+    ///     println!("{event:?}");
+    /// }
+    /// # }
+    /// ```
     #[must_use]
     pub fn events(&self) -> Events<Event> {
         Events::new(&self.core.events)
@@ -249,8 +331,8 @@ impl<D: Datum> Sink<D> for Producer<D> {
         if self.handle.is_none() {
             return Err(SendError::Closed(Stopped::Closed));
         }
-        // There was room when this handle was ready. Others may have taken it since: the queue then holds one
-        // more for each handle.
+        // Other handles may have filled the queue since `poll_ready`, so the queue can exceed its
+        // capacity by one message per handle.
         self.push(&message, true)
             .map_err(|error| SendError::of(error, || self.why_closed()))
     }
@@ -259,11 +341,12 @@ impl<D: Datum> Sink<D> for Producer<D> {
         Poll::Ready(Ok(()))
     }
 
-    /// Completes when all that was sent has left the queue. This handle sends nothing more; others do.
+    /// Closes this handle, and waits until all sent messages have left the queue. Other handles can
+    /// still send.
     ///
-    /// Closing the last handle ends the producer, which bounds the wait: what a consumer has not taken by the end of
-    /// the drain timeout is dropped. While there are other handles, a consumer that lags and is not disconnected
-    /// holds it up.
+    /// Closing the last handle ends the producer, so the wait is bounded by the drain timeout,
+    /// after which the remaining messages are dropped. While other handles exist, a lagging
+    /// consumer that is not disconnected delays the completion.
     fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), SendError>> {
         self.handle = None;
         self.core.fanout.poll_empty(cx, self.sender).map(Ok)
@@ -296,7 +379,21 @@ impl<D> fmt::Debug for Producer<D> {
     }
 }
 
-/// How a producer is made. What is not set keeps its default.
+/// A builder for a [`Producer`], created by [`Streams::producer`].
+///
+/// # Examples
+/// ```no_run
+/// # fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::streams::History;
+///
+/// let producer = network
+///     .streams()
+///     .producer::<String>()
+///     .with_stream_id("logs")
+///     .with_history(History::last(10_000))
+///     .build()?;
+/// # Ok(()) }
+/// ```
 #[must_use]
 pub struct ProducerBuilder<D> {
     streams: Streams,
@@ -309,13 +406,12 @@ impl<D> fmt::Debug for ProducerBuilder<D> {
     }
 }
 
-/// What a [`ProducerBuilder`] collects.
 struct ProducerSettings<D> {
     stream: Option<StreamId>,
     capacity: Capacity,
     predicates: Vec<PeerPredicate>,
     validators: Validators,
-    /// What was asked for; where that is nothing, it depends on the rest.
+    /// The configured condition. The default depends on whether there is a history.
     online_when: Option<Subscribers>,
     config: Config,
     max_egress: Option<u64>,
@@ -341,7 +437,7 @@ impl<D: Datum> ProducerBuilder<D> {
         Self { streams, settings }
     }
 
-    /// Names the stream. Default: the name that follows from the messages' type.
+    /// Sets the stream id. By default, the id is derived from the message type.
     pub fn with_stream_id(mut self, stream: impl Into<StreamId>) -> Self {
         self.settings.stream = Some(stream.into());
         self
@@ -351,6 +447,13 @@ impl<D: Datum> ProducerBuilder<D> {
     ///
     /// The predicate is evaluated again whenever the node's catalog entry or round-trip time
     /// changes. A node is rejected while it is not in the catalog.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(builder: smalti::streams::ProducerBuilder<String>) {
+    /// let builder = builder.require(|peer| peer.has_tag(&"eu".into()));
+    /// # }
+    /// ```
     pub fn require(
         mut self,
         predicate: impl Fn(&PeerInfo<'_>) -> bool + Send + Sync + 'static,
@@ -359,7 +462,7 @@ impl<D: Datum> ProducerBuilder<D> {
         self
     }
 
-    /// The same as [`require`](Self::require).
+    /// Adds a predicate on consumers. This is an alias of [`require`](Self::require).
     pub fn accept_if(
         self,
         predicate: impl Fn(&PeerInfo<'_>) -> bool + Send + Sync + 'static,
@@ -367,95 +470,158 @@ impl<D: Datum> ProducerBuilder<D> {
         self.require(predicate)
     }
 
-    /// Accepts only consumers whose node has a [ticket](crate::tickets) that `validator` takes; where this is called several times, a good ticket for each. A node whose
-    /// ticket expires is disconnected, unless it has another by then. One that does not show its tickets within 5 s is refused.
+    /// Accepts only consumers whose node has a [ticket](crate::tickets) that `validator` accepts.
+    ///
+    /// If this method is called several times, the node needs a valid ticket for each validator. A
+    /// node that does not present its tickets within 5 s is refused. A node is disconnected when
+    /// its ticket expires, unless it has obtained another one.
     pub fn require_ticket(mut self, validator: impl TicketValidator) -> Self {
         self.settings.validators.push(validator);
         self
     }
 
-    /// The most consumers. Default, and most: 16,384. Others wait, and get a place each when one becomes free, in the
-    /// order in which they came.
+    /// Sets the maximum number of consumers. The default and upper bound is 16,384.
+    ///
+    /// Further consumers wait for a free slot in FIFO order.
     pub const fn with_max_consumers(mut self, max: usize) -> Self {
         self.settings.config.max_consumers = max;
         self
     }
 
-    /// The most consumers that wait for a place. Default, and most: 1,024. Further ones are refused, and ask again
-    /// later.
+    /// Sets the maximum number of consumers that wait for a slot. The default and upper bound is
+    /// 1,024.
+    ///
+    /// Further consumers are refused and retry later.
     pub const fn with_max_waiting(mut self, max: usize) -> Self {
         self.settings.config.max_waiting = max;
         self
     }
 
-    /// The most bytes per second that each consumer is sent; what has been sent less in the past 50 ms may be made up
-    /// for. Default: no limit. As the queue is shared, messages are taken in no faster either, once it is full. A
-    /// consumer that waits only for this never lags.
+    /// Limits the bytes per second that are sent to each consumer. By default, there is no limit.
+    ///
+    /// Bursts of up to 50 ms at the full rate are allowed. Once the queue is full, the limit also
+    /// applies backpressure to senders. A consumer that is delayed only by this limit is not
+    /// considered to be lagging.
     pub const fn with_max_egress(mut self, bytes_per_second: u64) -> Self {
         self.settings.max_egress = Some(bytes_per_second);
         self
     }
 
-    /// Gives to `sink` the messages that were sent and that no consumer was sent: since nobody was subscribed, nobody's
-    /// criteria chose them, or those who were to get them left before. What was handed to a connection counts as
-    /// sent, even if the connection is lost. Each comes once; some may come later than those sent after them. While
-    /// the sink is not ready the queue fills. When it fails, no more are given. Default: they are dropped.
+    /// Forwards undelivered messages to `sink`, like a dead-letter queue. By default, they are
+    /// dropped.
     ///
-    /// Without consumers, messages are sent only where [`online_when`](Self::online_when) says so. Of each message that is
-    /// encoded a note is kept until it is taken, and none is sent without a copy.
+    /// A message is undelivered if no consumer was subscribed, no criteria matched, or all its
+    /// recipients left before it was transmitted. A message that was written to a connection counts
+    /// as delivered, even if the connection is then lost.
+    ///
+    /// Each undelivered message is forwarded once, but not necessarily in order. A sink that is not
+    /// ready applies backpressure to the producer. After the sink returns an error, further
+    /// undelivered messages are dropped.
+    ///
+    /// Messages can be sent without consumers only if [`online_when`](Self::online_when) allows it.
+    /// This option adds bookkeeping for each message and disables zero-copy sending.
     pub fn with_undelivered_sink(mut self, sink: impl Sink<D> + Send + 'static) -> Self {
         self.settings.undelivered = Some(undelivered::sink(sink));
         self
     }
 
-    /// The most messages that wait for the slowest consumer. Default: 1,024, and more as long as they are less than 1 MiB together. More than
-    /// 64 MiB are never queued, however few messages that is.
+    /// Sets the maximum number of messages that are queued for the slowest consumer.
+    ///
+    /// The default is 1,024 messages or 1 MiB, whichever is larger. Regardless of this setting, the
+    /// queue is full at 64 MiB.
     pub const fn with_buffer_size(mut self, messages: usize) -> Self {
         self.settings.capacity = Capacity::of(messages);
         self
     }
 
-    /// Whether a consumer is disconnected that takes nothing from a full queue for a second (default), with
-    /// [`STREAM_TOO_SLOW`](smalti_base::wire::CloseCode::STREAM_TOO_SLOW), or may hold up the producer for as long as it
-    /// likes. Where there is a [history](Self::with_history) it is not disconnected, but sent later on what it misses.
+    /// Sets whether a consumer that blocks a full queue for 1 s is disconnected. The default is
+    /// `true`.
+    ///
+    /// The close code is [`STREAM_TOO_SLOW`](smalti_base::wire::CloseCode::STREAM_TOO_SLOW). If the
+    /// producer has a [history](Self::with_history), the consumer catches up from the history
+    /// instead of being disconnected. With `false`, a slow consumer can block the producer
+    /// indefinitely.
     pub const fn disconnect_lagging(mut self, disconnect: bool) -> Self {
         self.settings.config.disconnect_lagging = disconnect;
         self
     }
 
-    /// Keeps what is sent, within the limits of `history`. Consumers that [start](super::ConsumerBuilder::start) in the past are sent it, and then what is new.
-    /// A consumer that was away for a while, or that does not keep up, is sent what it has missed. Default: nothing is kept.
+    /// Retains sent messages within the limits of `history`. By default, no messages are retained.
     ///
-    /// Messages can then be sent although nobody is subscribed, unless [`online_when`](Self::online_when) says otherwise: a consumer that starts with now misses the first ones. Consumers can have what is
-    /// kept as long as the producer exists. It cannot be combined with [`with_undelivered_sink`](Self::with_undelivered_sink).
+    /// Consumers that [start](super::ConsumerBuilder::start) in the past receive the history,
+    /// followed by live messages. Consumers that reconnect or fall behind catch up from it. The
+    /// history is available for as long as the producer exists.
+    ///
+    /// A producer with a history can send without consumers, unless
+    /// [`online_when`](Self::online_when) is set. A consumer with the default start position does
+    /// not receive those earlier messages.
+    ///
+    /// This option cannot be combined with [`with_undelivered_sink`](Self::with_undelivered_sink).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(builder: smalti::streams::ProducerBuilder<String>) {
+    /// use std::time::Duration;
+    /// use smalti::streams::History;
+    ///
+    /// let builder = builder.with_history(History::last(10_000).within(Duration::from_secs(60)));
+    /// # }
+    /// ```
     pub fn with_history(mut self, history: History) -> Self {
         self.settings.history = Some(history);
         self.settings.config.keeps_history = true;
         self
     }
 
-    /// Folds what is sent into a state `S`, which [views](super::Streams::view) elsewhere are sent, and then what is new: an order book instead of all orders. Default: nothing is folded.
+    /// Folds the sent messages into a state `S`, such as an order book from orders.
     ///
-    /// The messages after a state are kept for those who are sent it, by default up to a million and 64 MiB; a [history](Self::with_history) in memory says otherwise. The fold runs beside the
-    /// producer, and holds it up once 64 MiB of messages wait for it. One that panics ends: views are refused from then on, and messages flow. The state is in memory, begins empty
-    /// with the producer, and has 64 MiB at most, encoded. It cannot be combined with a durable history, nor with [`with_undelivered_sink`](Self::with_undelivered_sink).
+    /// A [view](super::Streams::view) receives a snapshot of the state, followed by the later
+    /// messages. The producer retains up to one million messages and 64 MiB for views that are
+    /// catching up. An in-memory [history](Self::with_history) overrides these limits.
+    ///
+    /// The state is held in memory and starts as `S::default()`. Its encoding must not exceed 64
+    /// MiB. The fold runs in the background, and applies backpressure once its backlog reaches 64
+    /// MiB. If the fold panics, views are refused from then on, but ordinary consumers are
+    /// unaffected.
+    ///
+    /// This option cannot be combined with a durable history or with
+    /// [`with_undelivered_sink`](Self::with_undelivered_sink).
+    ///
+    /// See [`View`](super::View) for an example.
     pub fn with_fold<S: Fold<D>>(mut self) -> Self {
         self.settings.folding = Some(Folding::new::<D, S>());
         self.settings.config.keeps_history = true;
         self
     }
 
-    /// When messages can be sent. Default: while anybody is subscribed, and always where there is a [history](Self::with_history) or a [fold](Self::with_fold). With a minimum of zero, messages that
-    /// nobody consumes are sent to nobody.
+    /// Sets the condition under which the producer is online and accepts messages.
+    ///
+    /// By default, a producer is online while at least one consumer is subscribed, and always if it
+    /// has a [history](Self::with_history) or a [fold](Self::with_fold). With a minimum of zero,
+    /// messages are accepted even if no consumer receives them.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(builder: smalti::streams::ProducerBuilder<String>) {
+    /// let builder = builder.online_when(|consumers| consumers.minimum_of(2));
+    /// # }
+    /// ```
     pub fn online_when(mut self, condition: impl FnOnce(Subscribers) -> Subscribers) -> Self {
         self.settings.online_when = Some(condition(Subscribers::default()));
         self
     }
 
-    /// Makes the producer. The stream is announced at once.
+    /// Creates the producer and announces its stream.
     ///
     /// # Errors
-    /// [`ProducerError`]; where the producer is there already, the error holds it.
+    /// - [`ProducerError::AlreadyExists`], which contains a handle to the existing producer, or
+    ///   [`ProducerError::SchemaDiffers`] if this node already produces the stream.
+    /// - [`ProducerError::NoEgress`], [`ProducerError::HistoryAndUndelivered`] or
+    ///   [`ProducerError::FoldWithDurableHistory`] if the options are invalid.
+    /// - [`ProducerError::NoDataDir`], [`ProducerError::HistoryName`] or
+    ///   [`ProducerError::HistoryInUse`] if the durable history cannot be used.
+    /// - [`ProducerError::TooMany`] if the node cannot announce another stream.
+    /// - [`ProducerError::ShuttingDown`] if the node is shutting down.
     pub fn build(self) -> Result<Producer<D>, ProducerError<D>> {
         self.streams.build_producer(self.settings)
     }
@@ -467,14 +633,15 @@ impl<D: Datum> ProducerBuilder<D> {
 pub enum ProducerError<D> {
     /// This node already produces the stream. The value is a handle to the existing producer, whose
     /// configuration is unchanged.
-    #[error("this node has a producer of the stream already")]
+    #[error("this node already produces the stream")]
     AlreadyExists(Producer<D>),
     /// This node already produces the stream with another message type.
     ///
     /// The default stream id is derived from the type's name, so two types with the same name
     /// require [explicit ids](ProducerBuilder::with_stream_id).
     #[error(
-        "this node produces stream {} with another type of this name: give one of both an id by `with_stream_id`", stream.short()
+        "this node already produces stream {} with a different type; set another id with \
+         `with_stream_id`", stream.short()
     )]
     SchemaDiffers {
         /// The stream.
@@ -485,30 +652,30 @@ pub enum ProducerError<D> {
         requested: Digest,
     },
     /// The egress limit is zero.
-    #[error("with an egress of zero bytes per second nothing would ever be sent")]
+    #[error("the egress limit must be greater than zero")]
     NoEgress,
     /// A history or a fold was combined with a sink for undelivered messages.
     #[error(
-        "what a history or a fold keeps may still be taken, so that nothing is undelivered: leave out the sink, or both of them"
+        "a sink for undelivered messages cannot be combined with a history or a fold"
     )]
     HistoryAndUndelivered,
     /// A fold was combined with a durable history.
     #[error(
-        "a state is kept of messages in memory alone: leave out the fold, or keep the history in memory"
+        "a fold cannot be combined with a durable history; use an in-memory history"
     )]
     FoldWithDurableHistory,
     /// The history is durable, but the node has no
     /// [data directory](crate::NetworkBuilder::with_data_dir).
-    #[error("a durable history takes a data directory: give the node one by `with_data_dir`")]
+    #[error("a durable history requires a data directory; set one with `with_data_dir`")]
     NoDataDir,
     /// The name of the durable history is invalid.
-    #[error("a history is called {0:?}, but a name has up to 64 letters, digits, '-' and '_'")]
+    #[error("invalid history name {0:?}: use 1 to 64 letters, digits, '-' and '_'")]
     HistoryName(String),
     /// Another producer on this node uses a durable history with this name.
-    #[error("another producer of this node has the history {0:?}: give this one another name")]
+    #[error("history {0:?} is in use by another producer on this node; choose another name")]
     HistoryInUse(String),
     /// The node produces the maximum number of streams that its catalog entry can list.
-    #[error("this node produces {0} streams already, and no more can be announced")]
+    #[error("this node already produces {0} streams and cannot announce more")]
     TooMany(usize),
     /// The node is shutting down.
     #[error("the node is shutting down")]
@@ -528,6 +695,16 @@ impl Streams {
     /// Otherwise a producer with default settings is created. If that fails, the returned producer
     /// is closed, and sending or awaiting a condition returns the reason. Use
     /// [`producer`](Self::producer) to get the error immediately.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// use futures_util::SinkExt;
+    ///
+    /// let mut producer = network.streams().produce::<String>();
+    /// producer.send("hello".to_owned()).await?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn produce<D: Datum>(&self) -> Producer<D> {
         match self.producer::<D>().build() {
@@ -540,7 +717,7 @@ impl Streams {
         }
     }
 
-    /// Returns a builder for a producer of `D`.
+    /// Returns a builder for a producer of `D`. See [`ProducerBuilder`] for an example.
     pub fn producer<D: Datum>(&self) -> ProducerBuilder<D> {
         ProducerBuilder::new(self.clone())
     }
@@ -554,7 +731,7 @@ impl Streams {
         if settings.max_egress == Some(0) {
             return Err(ProducerError::NoEgress);
         }
-        // A view gets the state, and the messages after it.
+        // A fold requires a history, because a view also receives the messages after its snapshot.
         let history = settings
             .history
             .or_else(|| settings.folding.is_some().then(History::beside_a_state));
@@ -588,7 +765,8 @@ impl Streams {
         let generation = registry.generations;
         registry.generations += 1;
         let stored = self.stored::<D>(history.as_ref(), &registry)?;
-        // The entry changes under the registry's lock, so that both change in the same order.
+        // Update the catalog entry under the registry's lock, so that both change in the same
+        // order.
         let change = LocalChange::SetStream(stream, StreamInfo { schema });
         match self.0.discovery.change(change) {
             Ok(()) => {}
@@ -596,7 +774,7 @@ impl Streams {
             Err(_) => return Err(ProducerError::TooMany(registry.producers.len())),
         }
         let message_type = message_type::<D>();
-        // Late consumers get what is kept.
+        // With a history, no consumer is required, because late consumers can replay it.
         let minimum = usize::from(history.is_none());
         let online_when = settings.online_when;
         let online_when = online_when.unwrap_or_else(|| Subscribers::default().minimum_of(minimum));
@@ -619,7 +797,7 @@ impl Streams {
             let passing_on = undelivered::pass_on(core.clone(), self.0.tasks.clone(), sink);
             self.0
                 .tasks
-                .spawn("pass on undelivered messages", passing_on);
+                .spawn("forward undelivered messages", passing_on);
         }
         let instance = ProducerInstance::from_bytes(self.0.tasks.runtime().seed("producer"));
         if let Some(folding) = &core.folding {
@@ -643,7 +821,7 @@ impl Streams {
                 predecessor: registry.histories.insert(name.clone(), finished.clone()),
                 _finished: finished.drop_guard(),
             });
-            // It ends by itself, when all is on disk.
+            // The task ends when all messages are durable.
             self.0.tasks.spawn_until_done("write a history", writing);
         }
         let name = name::<D>(stream);

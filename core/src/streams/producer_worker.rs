@@ -1,4 +1,4 @@
-//! Runs the machine of one producer, and writes to its consumers.
+//! The task that drives a producer's state machine and spawns a writer for each subscription.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::ControlFlow;
@@ -12,7 +12,7 @@ use smalti_discovery::Catalog;
 use smalti_messaging::streams::history::Origin;
 use smalti_messaging::streams::producer::{Input, Machine, Output, SubscriptionId};
 use smalti_messaging::streams::{
-    Beginning, Criteria, Place, Subscribe, SubscriptionRefusal, Verdict as Judged,
+    Beginning, Criteria, Place, Subscribe, SubscriptionRefusal, SchemaCheck,
     producer as machine,
 };
 use tokio::sync::{broadcast, mpsc, oneshot};
@@ -30,12 +30,12 @@ use crate::task::driver::{Host, drive};
 use crate::task::{Tasks, warn_limited};
 use crate::tickets::Gate;
 
-/// What waits for the worker. Beyond it, who asks for a subscription waits.
+/// The capacity of the worker's event queue. Subscription requests wait while it is full.
 const EVENTS_MAX: usize = 256;
-/// The most consumers that are kept in mind though they cannot read the messages.
+/// The maximum number of incompatible consumers that are tracked.
 const UNSUITABLE_MAX: usize = 1_024;
 
-/// What the worker of a producer is started with.
+/// The parameters of a producer's worker.
 pub(super) struct Start {
     pub(super) core: Arc<Core>,
     pub(super) notices: broadcast::Sender<machine::Event>,
@@ -43,13 +43,13 @@ pub(super) struct Start {
     pub(super) predicates: Vec<PeerPredicate>,
     pub(super) gate: Option<Gate>,
     pub(super) online_when: Subscribers,
-    /// Tells this producer from a later one of the same stream.
+    /// Distinguishes this producer from later producers of the same stream.
     pub(super) generation: u64,
     pub(super) streams: Streams,
     pub(super) meter: Arc<StreamMeter>,
 }
 
-/// Starts the worker; gives the way to hand in requests.
+/// Starts the worker, and returns the sender for subscription requests.
 pub(super) fn start(tasks: &Tasks, discovery: &Discovery, start: Start) -> mpsc::Sender<Event> {
     let (events, queue) = mpsc::channel(EVENTS_MAX);
     let Start {
@@ -64,7 +64,7 @@ pub(super) fn start(tasks: &Tasks, discovery: &Discovery, start: Start) -> mpsc:
         meter,
     } = start;
     tasks.spawn(
-        "watch for a producer",
+        "producer catalog watch",
         watch(
             core.clone(),
             discovery.catalog_watch_for(&predicates),
@@ -115,7 +115,7 @@ pub(super) fn start(tasks: &Tasks, discovery: &Discovery, start: Start) -> mpsc:
     events
 }
 
-/// Passes on what happens elsewhere.
+/// Forwards catalog changes, full-queue notifications and the close signal to the worker.
 async fn watch(core: Arc<Core>, mut catalog: CatalogWatch, events: mpsc::Sender<Event>) {
     loop {
         let event = crate::select! {
@@ -133,13 +133,13 @@ async fn watch(core: Arc<Core>, mut catalog: CatalogWatch, events: mpsc::Sender<
     }
 }
 
-/// A subscription that is being written to.
+/// An accepted subscription.
 struct Live {
     peer: PeerId,
     end: Arc<End>,
 }
 
-/// What there is of the past for a consumer.
+/// The result of starting a subscription in the history.
 #[derive(Clone, Copy)]
 enum Past {
     Unwanted,
@@ -147,7 +147,7 @@ enum Past {
     From(Origin),
 }
 
-/// A consumer that waits for a place.
+/// A consumer on the waiting list.
 struct Waiting {
     peer: PeerId,
     subscribe: Subscribe,
@@ -167,19 +167,19 @@ struct Worker {
     online_when: Subscribers,
     catalog: Catalog,
     events: mpsc::Sender<Event>,
-    /// Requests that the machine has not answered yet.
+    /// The requests that the state machine has not answered yet.
     requests: BTreeMap<SubscriptionId, Request>,
-    /// Those who wait for a place.
+    /// The consumers on the waiting list.
     waiting: BTreeMap<SubscriptionId, Waiting>,
     live: BTreeMap<SubscriptionId, Live>,
-    /// Subscriptions that are to end, once they have got what is queued, since this turn.
+    /// The subscriptions that began a graceful close in this turn.
     finishing: Vec<SubscriptionId>,
-    /// Subscriptions that have ended in this turn, and still have their place in the queue.
+    /// The subscriptions that ended in this turn and are still registered in the queue.
     leaving: Vec<SubscriptionId>,
     next_id: u64,
     roster: Roster,
     roster_changed: bool,
-    /// How many consumers are there that cannot read the messages.
+    /// The number of tracked incompatible consumers.
     unsuitable: usize,
     follow_ups: VecDeque<Input>,
     draining: bool,
@@ -205,8 +205,8 @@ impl Host for Worker {
                 let peer = request.peer;
                 let stream = self.core.stream.label();
                 match judged.map(|it| *it) {
-                    None | Some(Judged::Readable(None)) => {}
-                    Some(Judged::Readable(Some(difference))) => {
+                    None | Some(SchemaCheck::Readable(None)) => {}
+                    Some(SchemaCheck::Readable(Some(difference))) => {
                         let difference = difference.shortened();
                         warn_limited!(
                             self.tasks,
@@ -221,7 +221,7 @@ impl Host for Worker {
                             is_readable: true,
                         });
                     }
-                    Some(Judged::Unreadable(difference)) => {
+                    Some(SchemaCheck::Unreadable(difference)) => {
                         let difference = difference.shortened();
                         warn_limited!(
                             self.tasks,
@@ -274,7 +274,8 @@ impl Host for Worker {
             Output::Accept { id, instance } => self.accept(id, instance),
             Output::Wait { id, max } => self.let_wait(id, max),
             Output::Finish(id) => {
-                // A consumer that leaves is sent nothing more, so it counts no more.
+                // A leaving consumer receives no new messages, so it no longer counts as
+                // subscribed.
                 if let Some(live) = self.live.get(&id) {
                     self.roster.remove(&key(live.peer, id));
                     self.roster_changed = true;
@@ -284,13 +285,13 @@ impl Host for Worker {
             Output::GoBack(id) => {
                 tracing::debug!(
                     stream = %self.core.stream.short(),
-                    "a consumer lags: it is sent what was kept"
+                    "serving a lagging consumer from the history"
                 );
                 self.core.fanout.go_back(id);
             }
             Output::Refuse { id, refusal } => {
                 if let Some(waiting) = self.waiting.remove(&id) {
-                    // Fails where it has just left.
+                    // Sending fails if the consumer has just left.
                     let _ = waiting.verdict.send(Verdict::Refused(refusal));
                 } else if let Some(request) = self.requests.remove(&id) {
                     let tasks = self.tasks.clone();
@@ -314,7 +315,7 @@ impl Host for Worker {
                 let waiting = waiting.into_iter().filter_map(|id| {
                     let Live { peer, end } = self.live.get(&id)?;
                     let moved = *moved.get(peer)?;
-                    // A consumer that is sent no more than it may be is not to blame.
+                    // A consumer that is throttled by the egress limit is not lagging.
                     (!end.is_held()).then(|| (id, moved, end.drain_time()))
                 });
                 let waiting = waiting.collect();
@@ -333,7 +334,7 @@ impl Host for Worker {
                     self.roster_changed = true;
                 }
                 tracing::debug!(stream = %self.core.stream.short(), ?event, "producer");
-                // Fails only where nobody listens.
+                // Sending fails only if there are no receivers.
                 let _ = self.notices.send(event);
             }
         }
@@ -352,8 +353,8 @@ impl Host for Worker {
                 .set_online(online, self.roster.unsuitable());
             self.core.roster.set(self.roster.clone());
         }
-        // Only now: the queue is never without the last subscription and still online, which would let a `Sink`
-        // send to nobody.
+        // Remove subscriptions only after updating the online status. Otherwise the queue could be
+        // online without a subscription, and a `Sink` would lose messages.
         for id in self.finishing.drain(..) {
             self.core.fanout.finish(id);
         }
@@ -369,11 +370,14 @@ impl Host for Worker {
 }
 
 impl Worker {
-    /// The bytes that the transport has taken for the consumers of each node, but for those that are sent the past.
+    /// Returns the bytes that the transport has accepted for each node, excluding consumers that
+    /// are reading from the history.
     ///
-    /// That is their progress, not the queue's segments: a batch is taken at once and may take long to be written. The consumers of one node
-    /// share a connection, and QUIC gives its room to whichever writer asks first. So a consumer may get nothing for seconds while the others get
-    /// all. The others run out of messages where it really holds up the queue.
+    /// Progress is measured in bytes instead of segments, because a batch is taken immediately but
+    /// may take a long time to write. It is measured per node, because a node's consumers share a
+    /// connection and QUIC gives the send window to the first writer that asks. One consumer can
+    /// therefore receive nothing for seconds while the others use the whole window. If that
+    /// consumer really blocks the queue, the others run out of messages.
     fn moved_by_node(&self) -> BTreeMap<PeerId, u64> {
         let mut moved = BTreeMap::new();
         for id in self.core.fanout.queued() {
@@ -384,7 +388,7 @@ impl Worker {
         moved
     }
 
-    /// Whether those consumers are accepted of whom `is_asked` says so.
+    /// Evaluates the predicates and tickets of the consumers whose node satisfies `is_asked`.
     fn verdicts(&self, is_asked: impl Fn(&PeerId) -> bool) -> Input {
         let waiting = self.waiting.values().map(|waiting| waiting.peer);
         let peers = self.live.values().map(|live| live.peer).chain(waiting);
@@ -454,14 +458,15 @@ impl Worker {
             events: self.events.clone(),
         };
         if let Some(verdict) = verdict {
-            // Fails where it has just left, and says so.
+            // Sending fails if the consumer has just left, and its task then reports the end.
             let _ = verdict.send(Verdict::Accepted(grant));
         } else if let Some(request) = self.requests.remove(&id) {
             self.tasks.spawn("stream writer", serve(request, grant));
         }
     }
 
-    /// Adds a subscription that is to begin in the past, if there is any.
+    /// Adds a subscription that reads from the history, if it requests past messages and a history
+    /// exists.
     fn begin_in_the_past(
         &self,
         id: SubscriptionId,
@@ -474,7 +479,7 @@ impl Worker {
             return Past::Unwanted;
         }
         if let (Beginning::State(_), Some(_)) = (beginning, &core.folding) {
-            // Its place follows from the state that it is sent.
+            // The start position is set later, from the snapshot that the view receives.
             let now = WallTime::default();
             let next = core.fanout.subscribe_from(id, None, &beginning, now);
             return next.map_or(Past::Missing, |next| {
@@ -482,13 +487,13 @@ impl Worker {
             });
         }
         if let Some(archive) = &core.archive {
-            // A consumer that asks for the past has waited for it.
+            // The request has already waited for the files to open.
             let Some(index) = archive.index() else {
                 return Past::Missing;
             };
             let now = Clock::wall(&*core.runtime);
-            let offset = core.fanout.subscribe_stored(id, criteria, |end| {
-                index.beginning(&beginning, archive.limits(), end, now)
+            let offset = core.fanout.subscribe_stored(id, criteria, |next_offset| {
+                index.beginning(&beginning, archive.limits(), next_offset, now)
             });
             let Some(origin) = offset.and_then(|offset| index.origin(&beginning, offset)) else {
                 core.fanout.unsubscribe(id);
@@ -504,7 +509,7 @@ impl Worker {
         })
     }
 
-    /// Keeps in mind a consumer that cannot read the messages, as long as it is there.
+    /// Tracks an incompatible consumer until it disconnects.
     fn keep(&mut self, id: SubscriptionId, request: Request, difference: Difference) {
         if self.unsuitable >= UNSUITABLE_MAX {
             let tasks = self.tasks.clone();
@@ -526,7 +531,7 @@ impl Worker {
         self.roster.set(key, line);
         self.roster_changed = true;
         let (retire, events) = (self.core.retire.clone(), self.events.clone());
-        self.tasks.spawn("unsuitable consumer", async move {
+        self.tasks.spawn("incompatible consumer", async move {
             request.keep(retire).await;
             let _ = events.send(Event::Gone(key)).await;
         });
@@ -549,14 +554,14 @@ impl Worker {
         let (tasks, events) = (self.tasks.clone(), self.events.clone());
         self.tasks.spawn("waiting consumer", async move {
             wait(request, max, decided, &tasks).await;
-            // The machine knows already where it has decided itself.
+            // This event is redundant if the state machine ended the request.
             let _ = events.send(Event::Ended(id)).await;
         });
     }
 }
 
 impl Drop for Worker {
-    /// Also where the node ends before the producer does.
+    /// Cleans up, even if the node stops before the producer is closed.
     fn drop(&mut self) {
         self.streams.retired(self.core.stream, self.generation);
         self.core.fanout.close();

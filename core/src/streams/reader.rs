@@ -1,4 +1,4 @@
-//! Reads from one producer of a consumer.
+//! The task that subscribes to one producer and reads its segments.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -15,7 +15,7 @@ use smalti_messaging::streams::segment::{
 };
 use smalti_messaging::streams::{
     Beginning, HANDSHAKE_LEN_MAX, Marker, Place, Reply, STREAMS_ALPN, Subscribe, SubscribeFrom,
-    SubscriptionRefusal, Verdict,
+    SubscriptionRefusal, SchemaCheck,
 };
 use tokio::sync::mpsc;
 
@@ -28,20 +28,20 @@ use crate::connections::{Connections, Lease, LinkError};
 use crate::runtime::{ConnectionError, RecvStream, SendStream, StreamError};
 use crate::task::{Tasks, warn_limited};
 
-/// How long a producer is given to answer, once it is connected.
+/// The time within which a connected producer must reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A schema in memory takes so many times what its description does, about.
+/// The approximate ratio of a decoded schema's memory use to its encoded size.
 const SCHEMA_COST: usize = 8;
 
-/// So many bytes of messages wait in the packets that they have arrived in, at most. These may have much of other streams too, so what
-/// waits behind that is copied out of them.
+/// The maximum number of buffered bytes that still reference their network packets. Packets may
+/// also contain much data of other streams, so further segments are copied out of them.
 const IN_PACKETS_MAX: usize = 2 << 20;
 
-/// No message takes so long.
+/// The maximum plausible latency of a message.
 const DELAY_MAX: Duration = Duration::from_secs(3_600);
 
-/// Reads from one producer.
+/// The reader of one subscription.
 pub(super) struct Reader {
     pub(super) tasks: Tasks,
     pub(super) connections: Connections,
@@ -49,19 +49,19 @@ pub(super) struct Reader {
     pub(super) beginning: Beginning,
     /// The version of this node's tickets.
     pub(super) tickets: Option<EntryVersion>,
-    /// What has arrived of the state that it is to begin with.
+    /// The received chunks of a view's initial state.
     pub(super) state: BytesMut,
-    /// How far the consumer's type reads another one's data.
+    /// Checks whether the consumer's type can decode another schema.
     pub(super) fit: fn(&Schema) -> Compatibility,
     pub(super) subscription: Arc<Subscription>,
     pub(super) inbox: Arc<Inbox>,
     pub(super) events: mpsc::Sender<Event>,
 }
 
-/// How a subscription has ended.
+/// The reason why a subscription ended.
 enum End {
     Refused(SubscriptionRefusal),
-    /// The producer has ended it.
+    /// The producer ended the subscription with this code.
     Code(CloseCode),
     Failed(LinkError),
 }
@@ -97,7 +97,7 @@ impl Reader {
     pub(super) async fn run(mut self) {
         let cancelled = self.subscription.cancelled.clone();
         let end = crate::select! {
-            // The task that has cancelled it knows.
+            // The worker cancelled the subscription, so no event is needed.
             () = cancelled.cancelled() => return,
             result = self.read() => match result {
                 Ok(()) => End::Code(CloseCode::STREAM_ENDED),
@@ -113,7 +113,7 @@ impl Reader {
             },
             End::Failed(error) => {
                 let peer = self.subscription.peer;
-                tracing::debug!(peer = %peer.short(), %error, "a subscription has failed");
+                tracing::debug!(peer = %peer.short(), %error, "subscription failed");
                 Event::Ended {
                     attempt,
                     code: None,
@@ -123,7 +123,7 @@ impl Reader {
         self.tell(event).await;
     }
 
-    /// Reads until the producer ends.
+    /// Subscribes, and reads until the producer ends the subscription.
     async fn read(&mut self) -> Result<(), End> {
         let lease = self
             .connections
@@ -132,11 +132,11 @@ impl Reader {
         let lease = (self.subscription.lease.get_or_init(|| Arc::new(lease))).clone();
         let lease = &*lease;
         let (mut halves, accepted) = self.ask(lease).await?;
-        // It is there before the first message.
+        // The run must be set before the first message is delivered.
         let _ = self.subscription.instance.set(accepted.instance);
         self.inbox.begin(self.subscription.attempt, accepted);
         if self.subscription.cancelled.is_cancelled() {
-            // The task that has cancelled it may have looked before there was anything to end.
+            // The worker may have tried to unregister the subscription before it was registered.
             self.inbox.end(self.subscription.attempt);
             return Ok(());
         }
@@ -145,7 +145,7 @@ impl Reader {
             accepted,
         })
         .await;
-        // So that the consumer knows where it stands, also where nothing follows.
+        // An empty segment sets the consumer's position even if no message follows.
         self.put(Segment::empty(accepted.next)).await;
         let mut progress = Progress::new(accepted.next);
         let leave = self.subscription.leave.clone();
@@ -166,7 +166,7 @@ impl Reader {
         }
     }
 
-    /// Takes in a frame, once there is room in the inbox.
+    /// Processes a frame, and waits for capacity in the inbox.
     async fn take(
         &mut self,
         frame: Chunks,
@@ -195,14 +195,14 @@ impl Reader {
         self.put(segment).await;
         let counters = &self.subscription.counters;
         counters.add(count.into(), len);
-        // Else one of the two clocks is wrong.
+        // A latency outside this range indicates clock skew.
         if sent <= now && now.since(sent) < DELAY_MAX {
             counters.delayed(now.since(sent), count.into());
         }
         Ok(())
     }
 
-    /// Does as a marker says, which speaks of the messages from `first` on.
+    /// Handles a marker that applies from sequence number `first` on.
     async fn heed(
         &mut self,
         first: u64,
@@ -235,7 +235,7 @@ impl Reader {
             Marker::State { part, is_last } => {
                 self.state.extend_from_slice(&part);
                 if self.state.len() > STATE_LEN_MAX {
-                    return Err(violation(lease, &"a state is longer than may be"));
+                    return Err(violation(lease, &"the state exceeds the maximum size"));
                 }
                 if is_last {
                     *self.subscription.state() = Some(self.state.split().freeze());
@@ -255,7 +255,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Goes on with messages that were sent in another life of the producer, which `writer` describes if they are not of the consumer's type.
+    /// Switches to another run of the producer. `writer` is the run's schema if that differs from
+    /// the consumer's.
     async fn enter(&mut self, place: Place, writer: Option<Schema>, described: usize) {
         let attempt = self.subscription.attempt;
         let there = self.subscription.in_life(place.instance, writer, described);
@@ -265,7 +266,8 @@ impl Reader {
         self.tell(Event::Entered { attempt, place }).await;
     }
 
-    /// Tells that messages are missing. A state that lacks some is wrong: another one is asked for then.
+    /// Reports missing messages. A gap invalidates the state of a view, so its subscription ends
+    /// and a new snapshot is requested.
     async fn miss(&self, messages: u64) -> Result<(), End> {
         if messages > 0 {
             let attempt = self.subscription.attempt;
@@ -277,7 +279,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Puts a segment into the inbox, once there is room.
+    /// Pushes a segment into the inbox, and waits for capacity.
     async fn put(&self, mut segment: Segment) {
         if self.inbox.bytes() + segment.len() > IN_PACKETS_MAX {
             segment.gather();
@@ -288,7 +290,7 @@ impl Reader {
         poll_fn(|cx| self.inbox.poll_push(cx, attempt, &mut delivery)).await;
     }
 
-    /// Asks for the subscription, and waits where the producer says so.
+    /// Performs the handshake, including any time on the producer's waiting list.
     async fn ask(&self, lease: &Lease) -> Result<(Halves, Place), End> {
         let asked = self
             .tasks
@@ -310,13 +312,13 @@ impl Reader {
             Reply::Accepted(accepted) => Ok((halves, accepted)),
             Reply::Refused(refusal) => Err(End::Refused(refusal)),
             Reply::Waiting { .. } | Reply::Described(_) => {
-                Err(violation(lease, &"a producer says the same twice"))
+                Err(violation(lease, &"the producer repeated a handshake reply"))
             }
         }
     }
 
-    /// Says whether messages of this schema can be read. Where they cannot, another reply comes only when the producer ends, or
-    /// knows enough consumers of that kind.
+    /// Checks the producer's schema and sends the result. If the schema is incompatible, the
+    /// producer replies again only when it ends or already tracks too many incompatible consumers.
     async fn judge(&self, schema: &[u8], halves: &mut Halves, lease: &Lease) -> Result<(), End> {
         let writer = Schema::from_bytes(schema).map_err(|error| violation(lease, &error))?;
         let Compatibility {
@@ -324,7 +326,7 @@ impl Reader {
             differences,
         } = (self.fit)(&writer);
         let difference = differences.into_iter().next().map(Difference::shortened);
-        // A state of some of the messages alone would be a wrong one.
+        // A view must decode every message, or its state would be wrong.
         let is_whole = difference.is_none() || !matches!(self.beginning, Beginning::State(_));
         let is_readable = is_readable && is_whole;
         let attempt = self.subscription.attempt;
@@ -332,10 +334,10 @@ impl Reader {
         let peer = self.subscription.peer.short();
         let turned = difference.clone().map(Difference::reversed);
         let verdict = match (is_readable, turned) {
-            (false, Some(difference)) => Verdict::Unreadable(difference),
-            (_, turned) => Verdict::Readable(turned),
+            (false, Some(difference)) => SchemaCheck::Unreadable(difference),
+            (_, turned) => SchemaCheck::Readable(turned),
         };
-        // It is there before the first message.
+        // The schema must be set before the first message is delivered.
         let _ = self.subscription.writer.set(writer);
         let mut frame = BytesMut::new();
         encode_frame(&verdict, HANDSHAKE_LEN_MAX, &mut frame).map_err(LinkError::from)?;
@@ -373,7 +375,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Asks, and gives the first reply.
+    /// Sends the request and returns the first reply.
     async fn open(&self, lease: &Lease) -> Result<(Halves, Reply), End> {
         let stream = lease.connection().open().await?;
         let (mut send, recv): (Box<dyn SendStream>, Box<dyn RecvStream>) = stream;
@@ -391,7 +393,7 @@ impl Reader {
     }
 
     async fn tell(&self, event: Event) {
-        // Fails only where the consumer has ended.
+        // Sending fails only if the consumer has ended.
         let _ = self.events.send(event).await;
     }
 }
@@ -419,7 +421,7 @@ fn checked<T>(frame: Result<T, FrameReadError>, lease: &Lease) -> Result<T, End>
     }
 }
 
-/// A producer that breaks the protocol loses its connection, and is told why.
+/// Closes the connection because of a protocol violation, and reports the reason to the producer.
 fn violation(lease: &Lease, error: &impl std::fmt::Display) -> End {
     let error = LinkError::Violation(error.to_string());
     lease.report_violation(&error);

@@ -10,7 +10,7 @@ use smalti_base::wire::{CloseCode, decode};
 use smalti_discovery::Catalog;
 use smalti_messaging::streams::producer::SubscriptionId;
 use smalti_messaging::streams::{
-    Beginning, Reply, Subscribe, SubscriptionRefusal, Verdict as Judged,
+    Beginning, Reply, Subscribe, SubscriptionRefusal, SchemaCheck,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -28,7 +28,7 @@ pub(super) const FAREWELL_TIMEOUT: Duration = Duration::from_secs(5);
 /// An event for the worker of a producer.
 pub(super) enum Event {
     /// A subscription request, with the consumer's compatibility result if its type differs.
-    Request(Box<Request>, Option<Box<Judged>>),
+    Request(Box<Request>, Option<Box<SchemaCheck>>),
     /// A consumer with an incompatible type has left.
     Gone(Key),
     Ended(SubscriptionId),
@@ -57,13 +57,13 @@ pub(super) struct Request {
 impl Request {
     /// Sends the schema to a consumer of another type, and returns its compatibility result.
     /// Returns `None` if the consumer does not send a valid result in time.
-    pub(super) async fn describe(&mut self, schema: Bytes, tasks: &Tasks) -> Option<Judged> {
+    pub(super) async fn describe(&mut self, schema: Bytes, tasks: &Tasks) -> Option<SchemaCheck> {
         let judged = async {
             self.answer.reply(&Reply::Described(schema)).await.ok()?;
             let verdict = self.frames.next().await.ok()??;
             decode(&verdict).ok()
         };
-        let judged = tasks.timeout(VERDICT_TIMEOUT, "whether a type can be read", judged);
+        let judged = tasks.timeout(VERDICT_TIMEOUT, "schema compatibility result", judged);
         let judged = judged.await.flatten();
         if judged.is_none() {
             self.answer.send.reset(CloseCode::TIMED_OUT);

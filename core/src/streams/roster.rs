@@ -1,4 +1,4 @@
-//! The peers at the other end of a stream, and how it goes with each.
+//! The subscription table of a producer or consumer, and its public statistics.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -14,10 +14,11 @@ use smalti_discovery::{Catalog, PeerEntry};
 
 use crate::meters::StreamMeter;
 
-/// Names a line of the roster: a peer may have several subscriptions to one producer.
+/// The key of a row. The number distinguishes several subscriptions of one peer to the same
+/// producer.
 pub(super) type Key = (PeerId, u64);
 
-/// A snapshot of all that a producer or consumer knows of the peers at the other end. Cloning it is cheap.
+/// A snapshot of the subscriptions of a producer or consumer. Cloning it is cheap.
 #[derive(Clone, Default)]
 pub(super) struct Roster {
     lines: OrdMap<Key, Line>,
@@ -25,21 +26,21 @@ pub(super) struct Roster {
     online: bool,
 }
 
-/// One peer at the other end.
+/// The state of one subscription.
 #[derive(Clone)]
 pub(super) struct Line {
-    /// What the catalog says of it; `None` where it is not in the catalog.
+    /// The peer's catalog entry, if the peer is in the catalog.
     pub(super) entry: Option<Arc<PeerEntry>>,
     pub(super) state: SubscriptionState,
-    /// Why one of both cannot read what the other sends.
+    /// The schema difference, if the types are incompatible.
     pub(super) difference: Option<Arc<Difference>>,
-    /// Since when it is subscribed.
+    /// The time at which the subscription started.
     pub(super) since: Option<Instant>,
     pub(super) counters: Arc<Counters>,
 }
 
 impl PartialEq for Line {
-    /// Whether it is the same line, in the same state.
+    /// Compares the states by value, and the entries and counters by identity.
     fn eq(&self, other: &Self) -> bool {
         let entries = match (&self.entry, &other.entry) {
             (Some(one), Some(other)) => Arc::ptr_eq(one, other),
@@ -54,13 +55,13 @@ impl PartialEq for Line {
     }
 }
 
-/// How much has come, or gone, through a subscription.
+/// The traffic counters of a subscription.
 #[derive(Default)]
 pub(super) struct Counters {
     messages: AtomicU64,
     bytes: AtomicU64,
     missing: AtomicU64,
-    /// What the node counts of the stream over all subscriptions.
+    /// The node's totals for all subscriptions of the stream.
     meter: Arc<StreamMeter>,
 }
 
@@ -78,13 +79,13 @@ impl Counters {
         self.meter.add(messages, bytes);
     }
 
-    /// Messages were missed.
+    /// Counts missed messages.
     pub(super) fn miss(&self, messages: u64) {
         self.missing.fetch_add(messages, Ordering::Relaxed);
         self.meter.miss(messages);
     }
 
-    /// So many messages took so long to come.
+    /// Records the latency of `messages` messages.
     pub(super) fn delayed(&self, delay: Duration, messages: u64) {
         self.meter.delayed(delay, messages);
     }
@@ -99,18 +100,21 @@ impl Roster {
         self.online = online;
     }
 
-    /// How many are subscribed.
+    /// Returns the number of active subscriptions.
     pub(super) const fn subscribed(&self) -> usize {
         self.subscribed
     }
 
-    /// The entries of those who are subscribed, as far as they are known.
+    /// Returns the known catalog entries of the subscribed peers.
     pub(super) fn entries(&self) -> impl Iterator<Item = &PeerEntry> {
         self.lines.values().filter_map(Line::subscribed_entry)
     }
 
-    /// What is not as it was in `former`: the lines, each with the entry of its peer where that is subscribed and
-    /// known. Takes time in proportion to what was changed since, where `former` is a former state of this roster.
+    /// Returns the rows that differ from `former`, each with its peer's entry if the peer is
+    /// subscribed and in the catalog.
+    ///
+    /// If `former` is an earlier version of this table, the time is proportional to the number of
+    /// changes.
     pub(super) fn changes_since(&self, former: &Self) -> Vec<(Key, Option<&PeerEntry>)> {
         let changes = former.lines.diff(&self.lines).map(|item| match item {
             DiffItem::Add(key, line)
@@ -119,11 +123,11 @@ impl Roster {
             } => (*key, line.subscribed_entry()),
             DiffItem::Remove(key, _) => (*key, None),
         });
-        // The iterator borrows both.
+        // The iterator borrows both tables.
         changes.collect()
     }
 
-    /// A peer that is there and whose type does not fit, where nobody is subscribed.
+    /// Returns an incompatible peer, if there is one and no peer is subscribed.
     pub(super) fn unsuitable(&self) -> Option<(PeerId, Arc<Difference>)> {
         if self.subscribed > 0 {
             return None;
@@ -132,14 +136,14 @@ impl Roster {
         lines.find_map(|(key, line)| Some((key.0, line.difference.clone()?)))
     }
 
-    /// All peers whose type does not fit.
+    /// Returns all incompatible peers.
     pub(super) fn all_unsuitable(&self) -> Vec<(PeerId, Arc<Difference>)> {
         let lines = self.lines.iter();
         let unsuitable = lines.filter_map(|(key, line)| Some((key.0, line.difference.clone()?)));
         unsuitable.collect()
     }
 
-    /// The peers that are subscribed; one that has several subscriptions is given once for each.
+    /// Returns the peer of each active subscription.
     pub(super) fn peers(&self) -> impl Iterator<Item = PeerId> {
         let subscribed = self.lines.iter().filter(|(_, line)| line.is_subscribed());
         subscribed.map(|(key, _)| key.0)
@@ -158,7 +162,7 @@ impl Roster {
         }
     }
 
-    /// Takes in what the catalog says now of those of the peers here that are `touched`; `false` where nothing is new.
+    /// Updates the catalog entries of the peers in `touched`, and returns whether any changed.
     pub(super) fn refresh(&mut self, catalog: &Catalog, touched: &BTreeSet<PeerId>) -> bool {
         let mut changed = Vec::new();
         for peer in touched {
@@ -224,7 +228,7 @@ impl Line {
     }
 }
 
-/// What the catalog says of `peer`.
+/// Returns the catalog entry of `peer`.
 pub(super) fn entry(catalog: &Catalog, peer: &PeerId) -> Option<Arc<PeerEntry>> {
     match catalog.get_signed(peer) {
         Some(signed) => Some(signed.entry().clone()),
@@ -232,23 +236,24 @@ pub(super) fn entry(catalog: &Catalog, peer: &PeerId) -> Option<Arc<PeerEntry>> 
     }
 }
 
-/// Where a subscription stands.
+/// The state of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SubscriptionState {
-    /// The producer is not asked, since there are enough that are preferred.
+    /// The producer is not used, because the consumer has enough preferred producers.
     Standby,
-    /// The producer is being asked.
+    /// The consumer is requesting a subscription.
     Connecting,
-    /// The producer has no place free, and has let the consumer wait for one.
+    /// The producer is at capacity, and the consumer is waiting for a slot.
     Waiting,
-    /// Messages flow.
+    /// The subscription is active.
     Subscribed,
-    /// The last messages flow: another producer has taken the place of this one.
+    /// Another producer has replaced this one, which is sending its last messages.
     Leaving,
-    /// The producer has refused, has ended the subscription or cannot be reached; it is asked again later.
+    /// The producer refused or ended the subscription, or is unreachable. The consumer retries
+    /// after a delay.
     BackingOff,
-    /// The producer's messages are of a type that the consumer cannot read.
+    /// The consumer cannot decode the producer's message type.
     Incompatible,
 }
 
@@ -261,12 +266,24 @@ impl fmt::Display for SubscriptionState {
             Self::Subscribed => "subscribed",
             Self::Leaving => "leaving",
             Self::BackingOff => "backing off",
-            Self::Incompatible => "unsuitable",
+            Self::Incompatible => "incompatible",
         })
     }
 }
 
-/// How it goes with each peer at the other end of a stream. Shown as text, one line for each.
+/// The statistics of all subscriptions of a producer or consumer.
+///
+/// This type dereferences to a slice of [`SubscriptionStats`]. Its `Display` output has one line
+/// per subscription.
+///
+/// # Examples
+/// ```no_run
+/// # fn example(consumer: smalti::Consumer<String>) {
+/// let stats = consumer.stats();
+/// let missed: u64 = stats.iter().map(|subscription| subscription.lagged).sum();
+/// println!("{stats}\n{missed} messages missed in total");
+/// # }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stats(Vec<SubscriptionStats>);
 
@@ -298,24 +315,26 @@ impl fmt::Display for Stats {
     }
 }
 
-/// How it goes with one subscription.
+/// The statistics of one subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SubscriptionStats {
     /// The peer at the other end.
     pub peer: PeerId,
-    /// Where the subscription stands.
+    /// The state of the subscription.
     pub state: SubscriptionState,
     /// The schema difference, if the state is [`Incompatible`](SubscriptionState::Incompatible).
     /// `remote` describes the peer's type.
     pub difference: Option<Difference>,
-    /// Messages received, or handed to the connection. For a consumer: over all subscriptions to this producer.
+    /// The number of messages received, or written to the connection. For a consumer, this is the
+    /// total of all subscriptions to the producer.
     pub messages: u64,
-    /// Their bytes, encoded, with what surrounds them.
+    /// The encoded size of those messages in bytes, including framing.
     pub bytes: u64,
-    /// Messages that the consumer has missed, as far as they can be counted. Always zero for a producer.
+    /// The number of messages that the consumer is known to have missed. Always zero for a
+    /// producer.
     pub lagged: u64,
-    /// For how long it has been subscribed; `None` where it is not.
+    /// The age of the subscription, or `None` if it is not active.
     pub uptime: Option<Duration>,
 }
 
@@ -349,7 +368,7 @@ impl fmt::Display for SubscriptionStats {
     }
 }
 
-/// A number of bytes for people.
+/// A byte count that is displayed with a binary unit.
 struct Size(u64);
 
 impl fmt::Display for Size {
@@ -406,7 +425,7 @@ mod tests {
             Stats(vec![stats, ended, unsuitable]).to_string(),
             "ababababab subscribed, 1234 messages, 5.3 MiB, for 3.4 s\n\
              ababababab backing off, 1234 messages, 1023 B, 7 missed\n\
-             ababababab unsuitable, 0 messages, 0 B, `Order.price`: u32 there, String here"
+             ababababab incompatible, 0 messages, 0 B, `Order.price`: u32 there, String here"
         );
     }
 }

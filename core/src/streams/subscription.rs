@@ -94,7 +94,7 @@ impl Subscription {
         self.counters.miss(1);
         let peer = self.peer.short();
         if self.has_warned.swap(true, Ordering::Relaxed) {
-            tracing::debug!(%peer, sequence, %error, "a message cannot be read");
+            tracing::debug!(%peer, sequence, %error, "skipped a message that cannot be decoded");
         } else {
             tracing::warn!(
                 %peer,

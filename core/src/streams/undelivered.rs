@@ -1,4 +1,4 @@
-//! The way of messages that no consumer takes to the application's sink.
+//! Forwards undelivered messages to the application's sink.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -14,13 +14,13 @@ use smalti_messaging::datum::Datum;
 use super::shared::Core;
 use crate::task::{Tasks, warn_limited};
 
-/// How long the sink may take with each message once the producer ends, and with its own end.
+/// The timeout for each message after the producer has closed, and for closing the sink.
 const SINK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Where messages go that nobody takes.
+/// The application's sink for undelivered messages.
 pub(super) type UndeliveredSink<D> = Pin<Box<dyn Sink<D, Error = SinkFailed> + Send>>;
 
-/// The sink takes nothing any more.
+/// The error of a sink that has failed or timed out.
 #[derive(Debug)]
 pub(super) struct SinkFailed;
 
@@ -28,7 +28,7 @@ pub(super) fn sink<D: 'static>(sink: impl Sink<D> + Send + 'static) -> Undeliver
     Box::pin(sink.sink_map_err(|_| SinkFailed))
 }
 
-/// Passes on what nobody takes, until the producer has ended or the sink fails.
+/// Forwards undelivered messages until the producer has ended or the sink fails.
 pub(super) async fn pass_on<D: Datum>(core: Arc<Core>, tasks: Tasks, mut sink: UndeliveredSink<D>) {
     while let Some(encoded) = next(&core, &mut sink).await {
         match D::decode(encoded) {
@@ -48,18 +48,18 @@ pub(super) async fn pass_on<D: Datum>(core: Arc<Core>, tasks: Tasks, mut sink: U
     }
     core.fanout.forget_undelivered();
     let closed = poll_fn(|cx| sink.as_mut().poll_close(cx));
-    // What it has not taken in by then is lost; that it has failed was said.
+    // Messages that the sink has not flushed by then are lost. Any earlier failure has been logged.
     let _ = tasks
-        .timeout(SINK_TIMEOUT, "end of undelivered messages", closed)
+        .timeout(SINK_TIMEOUT, "close the undelivered sink", closed)
         .await;
 }
 
-/// The next message; while there is none, the sink is flushed.
+/// Waits for the next message, and flushes the sink while there is none.
 async fn next<D>(core: &Core, sink: &mut UndeliveredSink<D>) -> Option<Bytes> {
     poll_fn(|cx| {
         let next = core.fanout.poll_undelivered(cx);
         if next.is_pending() {
-            // Its failure shows again when it is given the next message.
+            // A failure is reported again when the next message is sent.
             let _: Poll<Result<(), SinkFailed>> = sink.as_mut().poll_flush(cx);
         }
         next
@@ -67,7 +67,7 @@ async fn next<D>(core: &Core, sink: &mut UndeliveredSink<D>) -> Option<Bytes> {
     .await
 }
 
-/// Gives a message to the sink. Once the producer ends, nobody waits for a sink for ever.
+/// Sends a message to the sink. After the producer has closed, the wait is bounded by a timeout.
 async fn feed<D>(
     core: &Core,
     tasks: &Tasks,

@@ -1,4 +1,4 @@
-//! The states that producers keep, as another node follows them.
+//! Views, which replicate the folded states of producers.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,10 +29,39 @@ use crate::task::watched::{Edge, Watched};
 use crate::tickets::TicketValidator;
 use crate::watch;
 
-/// The state `S` of each producer of a stream, kept up to date.
+/// A live local replica of the folded state `S` of each producer of a stream.
 ///
-/// Each producer that [keeps](super::ProducerBuilder::with_fold) such a state sends it once, and then its messages, which are folded here. A clone is the same view. When the last is dropped it
-/// unsubscribes.
+/// Each producer with a matching [fold](super::ProducerBuilder::with_fold) sends a snapshot of its
+/// state, followed by its messages, which the view folds locally. If the view misses a message, it
+/// requests a new snapshot.
+///
+/// Clones share the same states. Dropping the last clone unsubscribes.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(a: smalti::Network, b: smalti::Network)
+/// #     -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::streams::Fold;
+///
+/// #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+/// struct Total(u64);
+///
+/// impl Fold<u64> for Total {
+///     fn fold(&mut self, amount: u64) {
+///         self.0 += amount;
+///     }
+/// }
+///
+/// let producer = a.streams().producer::<u64>().with_fold::<Total>().build()?;
+/// producer.try_send(5)?;
+///
+/// let mut view = b.streams().view::<u64, Total>().build()?;
+/// view.changed().await?;
+/// for (producer, total) in view.all() {
+///     println!("{producer}: {}", total.0);
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct View<S> {
     states: Arc<States<S>>,
@@ -46,12 +75,13 @@ struct States<S>(Mutex<BTreeMap<PeerId, Arc<S>>>);
 
 impl<S> States<S> {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<PeerId, Arc<S>>> {
-        // Where the application's code has panicked, the view has ended, and what was there stays.
+        // If the application's code has panicked, the view has stopped and its last states remain
+        // readable.
         self.0.lock().ignore_poison()
     }
 }
 
-/// Ends the consumer below.
+/// Closes the underlying consumer when it is dropped.
 struct Closing(CancellationToken);
 
 impl Drop for Closing {
@@ -61,14 +91,16 @@ impl Drop for Closing {
 }
 
 impl<S> View<S> {
-    /// The state of `producer`, as it is now: what changes later does not change it. `None` where it was not received yet. Of a producer that is gone it is
-    /// the last one.
+    /// Returns a snapshot of the state of `producer`, or `None` if no state has been received.
+    ///
+    /// Later messages do not modify the snapshot. For a departed producer, this is the last known
+    /// state.
     #[must_use]
     pub fn get(&self, producer: &PeerId) -> Option<Arc<S>> {
         self.states.lock().get(producer).cloned()
     }
 
-    /// The last state of each producer, also of those that are gone.
+    /// Returns a snapshot of the state of each producer, including departed producers.
     #[must_use]
     pub fn all(&self) -> BTreeMap<PeerId, Arc<S>> {
         self.states.lock().clone()
@@ -81,6 +113,15 @@ impl<S> View<S> {
     ///
     /// # Cancel safety
     /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example<S: std::fmt::Debug>(mut view: smalti::streams::View<S>) {
+    /// while view.changed().await.is_ok() {
+    ///     println!("{:?}", view.all());
+    /// }
+    /// # }
+    /// ```
     pub async fn changed(&mut self) -> Result<(), Stopped> {
         if self.changes.changed().await.is_ok() {
             return Ok(());
@@ -95,25 +136,27 @@ impl<S> View<S> {
         }
     }
 
-    /// Forgets the state of a producer that is gone. That of one which is there stays.
+    /// Removes the state of a departed producer. This has no effect while the view is subscribed to
+    /// the producer.
     pub fn forget(&self, producer: &PeerId) {
         if !self.producers().contains(producer) {
             self.states.lock().remove(producer);
         }
     }
 
-    /// Conditions on who produces.
+    /// Returns a factory for conditions on this view's subscriptions.
     pub fn when(&self) -> When {
         When::new(self.roster.clone())
     }
 
-    /// The producers whose states are kept up to date now.
+    /// Returns the producers that the view is currently subscribed to.
     #[must_use]
     pub fn producers(&self) -> Vec<PeerId> {
         self.roster.get().peers().collect()
     }
 
-    /// What happens from now on: whose state it follows, and who refuses, such as a producer that keeps no state of this type.
+    /// Returns a receiver of future subscription events. For example, a producer without a state of
+    /// this type refuses the subscription.
     #[must_use]
     pub fn events(&self) -> Events<Event> {
         Events::new(&self.events)
@@ -132,12 +175,16 @@ impl<S> fmt::Debug for View<S> {
 impl Streams {
     /// Returns a builder for a view of the state `S` into which producers of `D`
     /// [fold](super::ProducerBuilder::with_fold) their messages.
+    ///
+    /// See [`View`] for an example.
     pub fn view<D: Datum, S: Fold<D>>(&self) -> ViewBuilder<D, S> {
         ViewBuilder::new(self.consumer())
     }
 }
 
-/// How a [`View`] is made. What is not set keeps its default.
+/// A builder for a [`View`], created by [`Streams::view`].
+///
+/// See [`View`] for an example.
 #[must_use]
 pub struct ViewBuilder<D, S> {
     consumer: ConsumerBuilder<D>,
@@ -152,13 +199,14 @@ impl<D: Datum, S: Fold<D>> ViewBuilder<D, S> {
         }
     }
 
-    /// Names the stream. Default: the name that follows from the messages' type.
+    /// Sets the stream id. By default, the id is derived from the message type.
     pub fn with_stream_id(mut self, stream: impl Into<StreamId>) -> Self {
         self.consumer = self.consumer.with_stream_id(stream);
         self
     }
 
-    /// Follows only producers whose node `predicate` accepts. See [`ConsumerBuilder::require`].
+    /// Subscribes only to producers whose node satisfies `predicate`. See
+    /// [`ConsumerBuilder::require`].
     pub fn require(
         mut self,
         predicate: impl Fn(&PeerInfo<'_>) -> bool + Send + Sync + 'static,
@@ -167,16 +215,17 @@ impl<D: Datum, S: Fold<D>> ViewBuilder<D, S> {
         self
     }
 
-    /// Follows only producers whose node has a [ticket](crate::tickets) that `validator` takes. See [`ConsumerBuilder::require_ticket`].
+    /// Subscribes only to producers whose node has a [ticket](crate::tickets) that `validator`
+    /// accepts. See [`ConsumerBuilder::require_ticket`].
     pub fn require_ticket(mut self, validator: impl TicketValidator) -> Self {
         self.consumer = self.consumer.require_ticket(validator);
         self
     }
 
-    /// Makes the view. It looks for producers at once, and as long as it lives.
+    /// Creates the view, which discovers and subscribes to producers until it is dropped.
     ///
     /// # Errors
-    /// [`ConsumerError`].
+    /// Returns [`ConsumerError::ShuttingDown`] if the node is shutting down.
     pub fn build(self) -> Result<View<S>, ConsumerError> {
         let (consumer, tasks) = self.consumer.build_with_tasks()?;
         let (changed, changes) = watch::channel(0);
@@ -201,7 +250,7 @@ impl<D, S> fmt::Debug for ViewBuilder<D, S> {
     }
 }
 
-/// Folds what arrives until the consumer ends.
+/// Applies received snapshots and messages until the consumer ends.
 async fn follow<D: Datum, S: Fold<D>>(
     runtime: Arc<dyn Runtime>,
     consumer: Consumer<D>,
@@ -212,7 +261,7 @@ async fn follow<D: Datum, S: Fold<D>>(
     while let Some(delivery) = poll_fn(|cx| consumer.inbox.poll_take(cx)).await {
         let from = &delivery.from;
         if let Some(state) = from.take_state() {
-            // It may be long.
+            // The state may be large, so decode it on a blocking thread.
             let decoding =
                 run_blocking(&*runtime, "decode a state", || <S as Datum>::decode(state));
             match decoding.await {
@@ -227,13 +276,13 @@ async fn follow<D: Datum, S: Fold<D>>(
                         "failed to decode the state of a stream"
                     );
                 }
-                // The application's code has panicked, which was reported.
+                // The application's code has panicked, which has already been reported.
                 None => return,
             }
         } else if delivery.segment.is_empty() {
             continue;
         }
-        // What is of an older subscription is in the state already.
+        // The snapshot already includes the messages of earlier subscriptions.
         if begun
             .get(&from.peer)
             .is_some_and(|it| Arc::ptr_eq(it, from))
@@ -250,7 +299,7 @@ fn take<D: Datum, S: Fold<D>>(states: &States<S>, mut delivery: Delivery) {
     let Some(state) = states.get_mut(&delivery.from.peer) else {
         return;
     };
-    // Copied only where the application still has it.
+    // The state is cloned only if the application still holds a snapshot of it.
     let state = Arc::make_mut(state);
     while let Some((sequence, bytes)) = delivery.segment.take() {
         match decode_by::<D>(bytes, delivery.from.writer.get()) {

@@ -1,10 +1,10 @@
-//! For tests: a waker that counts.
+//! A counting waker for tests.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Wake, Waker};
 
-/// How often its waker was woken.
+/// The number of times that a waker was woken.
 #[derive(Default)]
 pub(super) struct Wakes(AtomicUsize);
 

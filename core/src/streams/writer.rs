@@ -1,4 +1,4 @@
-//! Writes to one consumer of a producer, and hears when it leaves.
+//! The tasks that write to one consumer and detect when it leaves.
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -28,30 +28,31 @@ use crate::connections::{Lease, LinkError};
 use crate::runtime::{Clock, Connection, SendStream, StreamError};
 use crate::task::Tasks;
 
-/// How long a consumer may take for what the transport has when a producer ends: 1 MiB, at ten kilobytes a second.
+/// The time that a consumer has to receive the data in the transport's buffers after the producer
+/// has ended. It allows for 1 MiB at 10 kB/s.
 const REST_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long a consumer may take for a state.
+/// The timeout for sending a state to a view.
 const STATE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// What the worker and the writer of a subscription share.
+/// The state that the worker shares with the writer of a subscription.
 #[derive(Default)]
 pub(super) struct End {
     code: OnceLock<CloseCode>,
-    /// Cancelled when the subscription has ended, or is to end.
+    /// Cancelled when the subscription has ended or must end.
     ended: CancellationToken,
-    /// Whether it is sent no more for now, because it has been sent enough.
+    /// Whether the egress limit is currently delaying the writer.
     held: AtomicBool,
-    /// The bytes of segments that the transport has taken.
+    /// The number of segment bytes that the transport has accepted.
     moved: AtomicU64,
-    /// The connection, once the consumer is served.
+    /// The connection, once the writer has started.
     connection: OnceLock<Arc<dyn Connection>>,
 }
 
 impl End {
-    /// Ends the subscription; the consumer is told this.
+    /// Ends the subscription with the given close code.
     pub(super) fn with(&self, code: CloseCode) {
-        // Only the first counts.
+        // Only the first code is used.
         let _ = self.code.set(code);
         self.ended.cancel();
     }
@@ -65,38 +66,38 @@ impl End {
         (self.connection.get()).map_or(Duration::ZERO, |connection| connection.drain_time())
     }
 
-    /// The bytes that the transport has taken for the consumer.
+    /// Returns the number of bytes that the transport has accepted for the consumer.
     pub(super) fn moved(&self) -> u64 {
         self.moved.load(Ordering::Relaxed)
     }
 }
 
-/// What a consumer is served with.
+/// The parameters of an accepted subscription.
 pub(super) struct Grant {
     pub(super) tasks: Tasks,
     pub(super) core: Arc<Core>,
     pub(super) id: SubscriptionId,
     pub(super) origin: Origin,
-    /// The present life of the producer.
+    /// The current run of the producer.
     pub(super) instance: ProducerInstance,
     pub(super) criteria: Option<Criteria>,
-    /// Whether the consumer has asked for messages of the past, and there are none.
+    /// Whether the consumer requested past messages but the producer has no history.
     pub(super) has_no_past: bool,
-    /// Where the state is that the consumer has asked for.
+    /// The folded state, if the consumer requested it.
     pub(super) folding: Option<Arc<Folding>>,
     pub(super) counters: Arc<Counters>,
     pub(super) end: Arc<End>,
     pub(super) events: mpsc::Sender<Event>,
 }
 
-/// What becomes of a consumer that waits.
+/// The decision on a consumer that is on the waiting list.
 pub(super) enum Verdict {
     Accepted(Grant),
     Refused(SubscriptionRefusal),
     Ended(CloseCode),
 }
 
-/// Lets a consumer wait until it is decided whether it is served, or it leaves.
+/// Holds a waiting consumer's request until the worker decides on it or the consumer leaves.
 pub(super) async fn wait(
     mut request: Request,
     max: u64,
@@ -105,7 +106,7 @@ pub(super) async fn wait(
 ) {
     let left = async {
         request.answer.reply(&Reply::Waiting { max }).await?;
-        // It has been answered, so that others may ask.
+        // The request has been answered, so it no longer counts towards the peer's budget.
         drop(request.permit.take());
         let (send, frames) = (&mut request.answer.send, &mut request.frames);
         poll_fn(|cx| {
@@ -131,7 +132,7 @@ pub(super) async fn wait(
     }
 }
 
-/// Writes to a consumer until it leaves, or one of both ends.
+/// Writes to a consumer until either side ends the subscription.
 pub(super) async fn serve(request: Request, grant: Grant) {
     let Request {
         lease,
@@ -154,25 +155,26 @@ pub(super) async fn serve(request: Request, grant: Grant) {
         },
         result = write(&grant, &mut answer) => match result {
             Ok(taken) => has_all = taken,
-            Err(error) => tracing::debug!(%error, "a consumer is gone"),
+            Err(error) => tracing::debug!(%error, "failed to write to a consumer"),
         },
     }
     if !has_all {
-        // The producer ends without waiting for it. Without this the connection would be closed as unused, and the rest lost.
+        // The producer does not wait for this consumer. Hold the connection, which would otherwise
+        // be closed as unused and lose the buffered data.
         let tasks = grant.tasks.clone();
-        grant.tasks.spawn("rest of a stream", async move {
+        grant.tasks.spawn("stream linger", async move {
             let taken = poll_fn(|cx| answer.send.poll_stopped(cx));
-            let _ = tasks.timeout(REST_TIMEOUT, "rest of a stream", taken).await;
+            let _ = tasks.timeout(REST_TIMEOUT, "stream linger", taken).await;
             drop(lease);
         });
     }
     end.ended.cancel();
-    // Fails only where the producer has ended.
+    // Sending fails only if the producer has ended.
     let _ = events.send(Event::Ended(id)).await;
 }
 
-/// Tells the worker when the consumer asks for the end. Apart from writing, so that this costs nothing while messages
-/// flow.
+/// Notifies the worker when the consumer unsubscribes gracefully. This is a separate task, so that
+/// it adds no overhead to writing.
 async fn hear(
     id: SubscriptionId,
     mut frames: FrameReader,
@@ -189,18 +191,18 @@ async fn hear(
             let _ = events.send(Event::Leave(id)).await;
         }
         Ok(Some(_)) => {
-            let error = "a consumer says nothing after it has subscribed".to_owned();
+            let error = "the consumer sent data after subscribing".to_owned();
             lease.report_violation(&LinkError::Violation(error));
         }
-        // The next write finds out.
+        // The next write detects the error.
         Err(_) => {}
     }
-    // The connection is kept as long as the subscription.
+    // Hold the connection until the subscription ends.
     end.ended.cancelled().await;
 }
 
-/// Writes all that is sent until the producer ends, or what was there when the consumer asked for the end. Gives whether the consumer has
-/// all of it by then; `false` where the transport still has some.
+/// Writes messages until the producer ends or the consumer has unsubscribed gracefully. Returns
+/// `false` if the transport still has unacknowledged data.
 async fn write(grant: &Grant, answer: &mut Answer) -> Result<bool, StreamError> {
     let core = &grant.core;
     let mut accepted = grant.origin.place;
@@ -242,7 +244,7 @@ async fn write(grant: &Grant, answer: &mut Answer) -> Result<bool, StreamError> 
     Ok(taken.await.is_some())
 }
 
-/// The way to a consumer that is accepted.
+/// The sending half of an accepted subscription.
 struct Sending<'a> {
     grant: &'a Grant,
     send: &'a mut Box<dyn SendStream>,
@@ -250,7 +252,7 @@ struct Sending<'a> {
 }
 
 impl Sending<'_> {
-    /// Sends a state, in parts, so that it never takes much more room than it has.
+    /// Sends a state in chunks, so that framing needs little additional memory.
     async fn state(&mut self, snapshot: Snapshot) -> Result<(), StreamError> {
         let (mut state, next) = (snapshot.state.clone(), snapshot.next);
         let mut is_last = false;
@@ -268,7 +270,7 @@ impl Sending<'_> {
         self.chunks(&mut vec![frame], len).await
     }
 
-    /// Sends messages until there will be no more.
+    /// Sends messages until the subscription ends.
     async fn messages(&mut self) -> Result<(), StreamError> {
         let grant = self.grant;
         let core = &grant.core;
@@ -288,7 +290,7 @@ impl Sending<'_> {
                 poll_fn(
                     |cx| match core.fanout.poll_take(cx, grant.id, limit, &mut chunks) {
                         Poll::Ready(taken) => Poll::Ready(Ok(taken)),
-                        // Nothing to write, so that only this tells that the consumer has left.
+                        // An idle writer can detect only in this way that the consumer has left.
                         Poll::Pending => self.send.poll_stopped(cx).map(|it| Err(left(it))),
                     },
                 );
@@ -299,7 +301,7 @@ impl Sending<'_> {
                     messages,
                     live,
                 } => {
-                    // What was kept is there at once, and may be much.
+                    // Yield to the executor, because the history is always ready and may be large.
                     let_others_run().await;
                     let index = core.archive.as_ref().and_then(|archive| archive.index());
                     let run = index.as_deref().and_then(Index::current_run);
@@ -322,7 +324,7 @@ impl Sending<'_> {
         }
     }
 
-    /// Sends what there is, `len` bytes together, no faster than the consumer may be sent to.
+    /// Writes `chunks`, which total `len` bytes, and then waits for the egress limit.
     async fn chunks(&mut self, chunks: &mut Vec<Bytes>, len: usize) -> Result<(), StreamError> {
         let (end, runtime) = (&self.grant.end, &self.grant.core.runtime);
         let moved = |len| _ = end.moved.fetch_add(len as u64, Ordering::Relaxed);
@@ -342,7 +344,7 @@ impl Sending<'_> {
     }
 }
 
-/// Gives way to the executor's other tasks once.
+/// Yields to the executor once.
 async fn let_others_run() {
     let mut has_waited = false;
     poll_fn(|cx| {

@@ -1,4 +1,4 @@
-//! Time, for applications.
+//! Clocks and timers for applications.
 
 use std::fmt;
 use std::future::Future;
@@ -7,19 +7,22 @@ use smalti_base::time::{Duration, Instant, WallTime};
 
 use super::Tasks;
 
-/// The clock of a node: the machine's, or that of a simulation. A clone is the same clock.
+/// The clock of a node, which is the system clock in production and a virtual clock in a
+/// simulation.
 ///
-/// ```
+/// Use this clock for sleeps and timeouts, so that the same code runs deterministically in a
+/// simulation. Clones refer to the same clock.
+///
+/// # Examples
+/// ```no_run
 /// use std::time::Duration;
 ///
-/// use smalti_core::Network;
-///
-/// async fn waits_for_a_peer(network: &Network) -> bool {
-///     let mut catalog = network.discovery().catalog_watch();
-///     let met = catalog.wait_for(|catalog| catalog.peers_count() > 0);
-///     let met = network.clock().timeout(Duration::from_secs(5), met).await;
-///     met.is_some_and(|met| met.is_ok())
-/// }
+/// # async fn example(network: smalti::Network) {
+/// let clock = network.clock();
+/// let start = clock.now();
+/// clock.sleep(Duration::from_secs(1)).await;
+/// println!("slept for {:?}", clock.now() - start);
+/// # }
 /// ```
 #[derive(Clone)]
 pub struct Clock(Tasks);
@@ -29,24 +32,38 @@ impl Clock {
         Self(tasks)
     }
 
-    /// The time since about the start of the node. It never goes back.
+    /// Returns the monotonic time, which starts at approximately zero when the node starts and
+    /// never decreases.
     #[must_use]
     pub fn now(&self) -> Instant {
         self.0.runtime().now()
     }
 
-    /// The time of day, which may jump when the machine's clock is set.
+    /// Returns the wall-clock time, which may jump if the system clock is adjusted.
     #[must_use]
     pub fn wall(&self) -> WallTime {
         self.0.runtime().wall()
     }
 
-    /// Completes after `duration`. Cancellation safe.
+    /// Waits until `duration` has elapsed.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) {
+    /// network.clock().sleep(std::time::Duration::from_millis(100)).await;
+    /// # }
+    /// ```
     pub async fn sleep(&self, duration: Duration) {
         self.sleep_until(self.now() + duration).await;
     }
 
-    /// Completes at `deadline`, or at once where that has passed. Cancellation safe.
+    /// Waits until `deadline`. Returns immediately if the deadline has passed.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
     pub async fn sleep_until(&self, deadline: Instant) {
         self.0.runtime().sleep_until(deadline, "application").await;
     }
@@ -54,18 +71,17 @@ impl Clock {
     /// Returns a timer that ticks immediately and then once per `period`.
     ///
     /// # Panics
-    /// If `period` is zero.
+    /// Panics if `period` is zero.
     ///
     /// # Examples
-    /// ```
-    /// # use smalti_core as smalti;
-    /// async fn report(network: smalti::Network) {
-    ///     let mut interval = network.clock().interval(std::time::Duration::from_secs(5));
-    ///     loop {
-    ///         interval.tick().await;
-    ///         println!("{} peers", network.discovery().catalog().peers_count());
-    ///     }
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) {
+    /// let mut interval = network.clock().interval(std::time::Duration::from_secs(5));
+    /// loop {
+    ///     interval.tick().await;
+    ///     println!("{} peers", network.discovery().catalog().peers_count());
     /// }
+    /// # }
     /// ```
     #[must_use]
     pub fn interval(&self, period: Duration) -> Interval {
@@ -80,7 +96,23 @@ impl Clock {
         }
     }
 
-    /// The output of `future`, or `None` after `limit`: the future is dropped then.
+    /// Runs `future` with a timeout. If `limit` elapses first, drops the future and returns `None`.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe if `future` is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use std::time::Duration;
+    ///
+    /// # async fn example(network: smalti::Network) {
+    /// let mut catalog = network.discovery().catalog_watch();
+    /// let first_peer = catalog.wait_for(|catalog| catalog.peers_count() > 0);
+    /// if network.clock().timeout(Duration::from_secs(5), first_peer).await.is_none() {
+    ///     println!("no peer discovered within 5 s");
+    /// }
+    /// # }
+    /// ```
     pub async fn timeout<F: Future>(&self, limit: Duration, future: F) -> Option<F::Output> {
         self.0.timeout(limit, "application", future).await
     }

@@ -1,4 +1,4 @@
-//! The loop that runs one machine: the same for every protocol.
+//! The event loop that runs a sans-IO state machine. All protocols share it.
 
 use smalti_base::Machine;
 use smalti_base::time::Instant;
@@ -7,40 +7,44 @@ use tokio::sync::mpsc;
 use super::Tasks;
 use super::timer::Timer;
 
-/// Events taken before timers are looked at again, so that a flood of events cannot starve timers.
+/// The maximum number of events per iteration, so that a flood of events cannot starve timers.
 const EVENTS_PER_TURN_MAX: usize = 64;
 
-/// What surrounds a machine: turns what happens into its inputs, and carries out what it wants.
+/// Connects a state machine to its environment by converting events to inputs and executing
+/// outputs.
 pub(crate) trait Host: Send {
-    /// The machine.
+    /// The state machine.
     type Machine: Machine;
-    /// What can happen around it.
+    /// An event from the environment.
     type Event;
 
-    /// The machine's input for `event`, if it is one for the machine.
+    /// Converts `event` to an input, or returns `None` if it does not concern the state machine.
     fn input(&mut self, event: Self::Event) -> Option<<Self::Machine as Machine>::Input>;
 
-    /// An input that is due before anything else at `now`, for example that the wall clock has jumped.
+    /// Returns an input that must precede all other processing at `now`, such as a jump of the wall
+    /// clock.
     fn input_at(&mut self, _now: Instant) -> Option<<Self::Machine as Machine>::Input> {
         None
     }
 
-    /// Carries out what the machine wants. Does not wait.
+    /// Executes an output without waiting.
     fn carry_out(&mut self, output: <Self::Machine as Machine>::Output);
 
-    /// An input that carrying out an output has led to, due before anything else can happen. Asked for after
-    /// each drain, until there is none.
+    /// Returns an input that resulted from executing an output, and that must precede any other
+    /// event. The loop calls this method after each drain until it returns `None`.
     fn follow_up(&mut self) -> Option<<Self::Machine as Machine>::Input> {
         None
     }
 
-    /// Called after every turn, for what needs to be done once for many outputs. `Break` ends the loop.
+    /// Runs after every iteration, for work that is batched over many outputs. `Break` ends the
+    /// loop.
     fn end_turn(&mut self, machine: &Self::Machine) -> std::ops::ControlFlow<()>;
 }
 
-/// Where events come from.
+/// A source of events.
 pub(crate) trait Events<E>: Send {
-    /// Adds up to `limit` events to `batch`, and waits where there is none; gives how many, and zero once nobody is left who could send one.
+    /// Waits for at least one event, and appends up to `limit` events to `batch`. Returns their
+    /// number, which is zero once all senders have been dropped.
     fn take(&mut self, batch: &mut Vec<E>, limit: usize) -> impl Future<Output = usize> + Send;
 }
 
@@ -56,7 +60,7 @@ impl<E: Send> Events<E> for mpsc::UnboundedReceiver<E> {
     }
 }
 
-/// Runs `machine` until its host ends it, or nobody is left who could send an event.
+/// Runs `machine` until its host ends the loop or all event senders have been dropped.
 pub(crate) async fn drive<H: Host>(
     tasks: &Tasks,
     mut machine: H::Machine,

@@ -10,20 +10,34 @@ use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
 use tokio_util::sync::ReusableBoxFuture;
 
-/// Events kept for who does not take them in time.
+/// The number of events that are buffered for a slow receiver.
 pub(crate) const BACKLOG: usize = 100;
 
-/// So many events came that the oldest were dropped.
+/// The error returned if a receiver of [`Events`] fell behind. It contains the number of dropped
+/// events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0} events were dropped because they were not taken in time")]
+#[error("the receiver fell behind and missed {0} events")]
 pub struct EventsLagged(pub u64);
 
 /// An ordered [`Stream`] of the events of discovery, a producer, a consumer or a group.
 ///
 /// A slow receiver never blocks the source. If it falls behind by more than the backlog (100
-/// events, or [as configured](crate::discovery::ConfigBuilder::with_events_backlog) for
-/// discovery), the stream yields [`EventsLagged`] and continues with the oldest retained event.
-/// The stream ends when the source stops on this node.
+/// events, or [as configured](crate::discovery::ConfigBuilder::with_events_backlog) for discovery),
+/// the stream yields [`EventsLagged`] and continues with the oldest retained event. The stream ends
+/// when the source stops on this node.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) {
+/// let mut events = network.discovery().events();
+/// while let Some(event) = events.recv().await {
+///     match event {
+///         Ok(event) => println!("{event:?}"),
+///         Err(lagged) => println!("missed {} events", lagged.0),
+///     }
+/// }
+/// # }
+/// ```
 pub struct Events<E>(ReusableBoxFuture<'static, Received<E>>);
 
 type Received<E> = (Result<E, RecvError>, broadcast::Receiver<E>);

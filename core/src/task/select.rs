@@ -1,23 +1,32 @@
-//! Waiting for the first of several futures, in a fixed order.
+//! A deterministic `select!`.
 //!
-//! `tokio::select!` starts polling at a random branch unless told otherwise, which no simulation can replay.
-//! The lints of this crate ban it, and [`select!`](crate::select) takes its place.
+//! By default, `tokio::select!` starts polling at a random branch, which a simulation cannot
+//! replay. The lints of this crate therefore ban it in favour of [`select!`](crate::select).
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::task::Poll;
 
-/// Waits for several futures and runs the branch of the first that completes, polling them in the order
-/// written: the order in which events are taken is then a function of the program alone.
+/// Waits on several futures, and runs the branch of the first one that completes.
 ///
-/// Two to six branches `pattern = future => expression`, separated by commas. Patterns are irrefutable.
-/// The other futures are dropped before the branch runs, so use only futures that lose nothing then. A
-/// branch that is always ready starves those below it: put cancellation first and the busiest last.
+/// Unlike `tokio::select!`, this macro always polls the futures from top to bottom, so a simulation
+/// can replay it deterministically.
 ///
+/// The macro accepts two to six branches of the form `pattern = future => expression`, separated by
+/// commas. The patterns must be irrefutable.
+///
+/// A branch that is always ready starves the branches below it. Put cancellation first and the
+/// busiest branch last.
+///
+/// # Cancel safety
+/// The other futures are dropped before the selected branch runs. Use only futures that are cancel
+/// safe.
+///
+/// # Examples
 /// ```
 /// # use std::future::{pending, ready};
 /// # futures_util::FutureExt::now_or_never(async {
-/// let winner = smalti_core::select! {
+/// let winner = smalti::select! {
 ///     () = pending::<()>() => "never",
 ///     n = ready(3) => if n == 3 { "three" } else { "other" },
 /// };
@@ -99,19 +108,19 @@ macro_rules! select {
     }};
 }
 
-/// The result type and the function for one number of branches.
+/// Defines the result type and the function for one number of branches.
 macro_rules! first_of {
     ($of:ident, $function:ident: $($variant:ident $future:ident),+) => {
-        /// Which of the futures was first, and its output.
+        /// The output of the future that completed first.
         #[derive(Debug)]
         pub enum $of<$($variant),+> {
             $(
-                /// The branch at this place.
+                /// The output of the branch at this position.
                 $variant($variant),
             )+
         }
 
-        /// The first of the futures to complete, polled in order.
+        /// Polls the futures in order until one completes.
         pub async fn $function<$($variant: Future),+>(
             $(mut $future: Pin<&mut $variant>),+
         ) -> $of<$($variant::Output),+> {

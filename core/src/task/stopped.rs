@@ -5,8 +5,21 @@ use smalti_consensus::{Difference, Index, Position, StorageError};
 
 /// The reason why a node, or one of its groups, collections or streams, has stopped.
 ///
-/// Waits such as `group.when().is_leader()` return this error if they can no longer succeed. A
-/// stop is permanent for the handle, so propagate the error with `?` instead of waiting again.
+/// Waits such as `group.when().is_leader()` return this error if they can no longer succeed. A stop
+/// is permanent for the handle, so propagate the error with `?` instead of waiting again.
+///
+/// # Examples
+/// ```no_run
+/// use smalti::collections::{MapWriter, Stopped};
+///
+/// # async fn example(prices: MapWriter<u32, u64>) {
+/// match prices.when().online().await {
+///     Ok(_) => println!("online"),
+///     Err(Stopped::ShutDown) => println!("the node has shut down"),
+///     Err(reason) => eprintln!("the collection has stopped: {reason}"),
+/// }
+/// # }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Stopped {
@@ -30,38 +43,41 @@ pub enum Stopped {
     /// The store failed.
     #[error("{0}")]
     Storage(StorageError),
-    /// A snapshot of another member is no state of this machine.
+    /// The state machine failed to restore a snapshot from another member.
     #[error("the snapshot of another member cannot be restored: {0}")]
     Snapshot(String),
-    /// The group has come to rules that this node does not know, or has another state machine. Nothing that the node has stored is
-    /// changed.
+    /// The group uses rules that this node does not support, or a different state machine. The
+    /// node's stored data is unchanged.
     #[error("{0}")]
     Incompatible(Difference),
-    /// The state machine has panicked, or what runs it.
+    /// The state machine or the task that runs it has panicked.
     #[error("the state machine has panicked: {0}; its state on this node is lost")]
     Panicked(String),
-    /// The group has committed a command that this node's version of the application cannot read, and others can: start a version
-    /// that knows it. Nothing that the node has stored is changed.
-    #[error("this node cannot read a command of the group, which other members can: {0}")]
+    /// The group has committed a command that other members can decode but this version of the
+    /// application cannot. Restart the node with a version that supports the command. The node's
+    /// stored data is unchanged.
+    #[error("this node cannot decode a command that other members of the group can decode: {0}")]
     IncompatibleSchema(Box<schema::Difference>),
-    /// The state machine has panicked at this entry of the log. Nothing of the entry was acknowledged. Where every member stops there, and
-    /// does so again after each restart, start all of them with
+    /// The state machine panicked while applying this log entry. The entry's result was not
+    /// acknowledged.
+    ///
+    /// If every member stops at this entry again after each restart, start all members with
     /// [`skip_entry`](crate::groups::GroupBuilder::skip_entry).
     #[error(
         "the state machine has panicked at entry {entry} of the log: {why}; fix the state machine \
          and restart, or run `smalti group skip GROUP {entry}` for every member that stops there"
     )]
     Poisoned {
-        /// The entry.
+        /// The position of the entry.
         entry: Position,
-        /// The words of the panic.
+        /// The panic message.
         why: String,
     },
     /// The local state differs from that of a majority of the voters at this log index. Join the
     /// group again to fetch their state. For a durable group, use an empty data directory.
-    #[error("this node holds something else than a majority of the group after entry {0}")]
+    #[error("state diverged from the majority at log index {0}; check that `apply` is deterministic")]
     Diverged(Index),
-    /// The state machine [refuses](crate::groups::StateMachine::refusal) the group's state.
-    #[error("the state machine of this node cannot have the group's state: {0}")]
+    /// The state machine [rejects](crate::groups::StateMachine::refusal) the group's state.
+    #[error("this node's state machine rejects the group's state: {0}")]
     Refused(String),
 }

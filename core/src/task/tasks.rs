@@ -1,4 +1,4 @@
-//! Tasks with an owner: started through it, cancelled by it, and awaited by it.
+//! Structured concurrency, in which an owner spawns, cancels and awaits its tasks.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -10,7 +10,8 @@ use super::log_limit::{Callsite, LogLimits};
 use crate::runtime::{BoxFuture, Runtime};
 use crate::watch;
 
-/// The tasks of a subsystem. A clone is the same owner; [`child`](Self::child) is another below it.
+/// The owner of a subsystem's tasks. Clones share the same tasks, and [`child`](Self::child)
+/// creates a nested owner.
 #[derive(Clone)]
 pub(crate) struct Tasks {
     runtime: Arc<dyn Runtime>,
@@ -20,7 +21,7 @@ pub(crate) struct Tasks {
     log_limits: Arc<LogLimits>,
 }
 
-/// How many tasks of an owner and of those below it have not ended.
+/// The number of running tasks of an owner and its descendants.
 struct Counter {
     count: watch::Sender<usize>,
     parent: Option<Arc<Counter>>,
@@ -52,7 +53,8 @@ impl Tasks {
         }
     }
 
-    /// Tasks that end with these, and may be ended before.
+    /// Creates a child owner, which is cancelled with this owner and can also be cancelled on its
+    /// own.
     pub(crate) fn child(&self) -> Self {
         Self {
             runtime: self.runtime.clone(),
@@ -71,7 +73,7 @@ impl Tasks {
         self.log_limits.admit(self.runtime.now(), callsite)
     }
 
-    /// Runs `task` until it ends or the owner cancels it: it is then dropped at the point where it waits.
+    /// Spawns `task`. If the owner is cancelled, the task is dropped at its current await point.
     pub(crate) fn spawn(
         &self,
         name: &'static str,
@@ -86,7 +88,7 @@ impl Tasks {
         });
     }
 
-    /// Runs `task` until it ends by itself.
+    /// Spawns `task` and runs it to completion, even if the owner is cancelled.
     pub(crate) fn spawn_until_done(
         &self,
         name: &'static str,
@@ -100,7 +102,7 @@ impl Tasks {
         self.runtime.spawn(name, task);
     }
 
-    /// Counts as a task that has not ended, for as long as it exists.
+    /// Returns a guard that counts as a running task until it is dropped.
     pub(crate) fn running(&self) -> Running {
         Running::new(self.running.clone())
     }
@@ -110,7 +112,7 @@ impl Tasks {
         self.cancelled.cancel();
     }
 
-    /// Completes when no task of this owner and of those below it runs.
+    /// Waits until all tasks of this owner and its descendants have ended.
     pub(crate) async fn ended(&self) {
         // The sender lives in `self`, so waiting cannot fail.
         let _ = self
@@ -121,7 +123,7 @@ impl Tasks {
             .await;
     }
 
-    /// The output of `future`, or `None` once `limit` has passed. The future is dropped then.
+    /// Runs `future` with a timeout. If `limit` elapses first, drops the future and returns `None`.
     pub(crate) async fn timeout<F: Future>(
         &self,
         limit: Duration,
@@ -136,7 +138,8 @@ impl Tasks {
     }
 }
 
-/// Counts a task for as long as it exists, whether it returns, panics or is never polled.
+/// A guard that counts a task as running until the task is dropped, whether it returns, panics or
+/// is never polled.
 pub(crate) struct Running(Arc<Counter>);
 
 impl Running {

@@ -1,4 +1,4 @@
-//! The timer of a task whose deadline moves with every message.
+//! A timer for tasks whose deadline changes with every message.
 
 use std::sync::Arc;
 
@@ -6,9 +6,10 @@ use smalti_base::time::Instant;
 
 use crate::runtime::{BoxFuture, Clock};
 
-/// Waits for deadlines, and sets the runtime's timer only where one is earlier than the time that it is set for.
+/// A timer that re-arms the runtime's timer early only if the deadline moves to an earlier time.
 ///
-/// Most messages put a deadline off. To set a timer for each takes an allocation and a lock, and may wake the thread that keeps the time.
+/// Most messages postpone a deadline. Re-arming for each message would cost an allocation and a
+/// lock, and could wake the timer thread.
 pub(crate) struct Timer {
     clock: Arc<dyn Clock>,
     set: Option<(Instant, BoxFuture<'static, ()>)>,
@@ -19,7 +20,8 @@ impl Timer {
         Self { clock, set: None }
     }
 
-    /// Completes at the deadline, and gives its reason; never, where there is none. Cancellation safe.
+    /// Waits until the deadline and returns its reason. Never completes if `deadline` is `None`.
+    /// This method is cancel safe.
     pub(crate) async fn until(
         &mut self,
         deadline: Option<(Instant, &'static str)>,
@@ -54,7 +56,7 @@ mod tests {
 
     use super::*;
 
-    /// A clock that is set by hand, and counts its timers.
+    /// A manually advanced clock that counts its timers.
     #[derive(Default)]
     struct ByHand {
         now: Arc<AtomicU64>,

@@ -1,10 +1,16 @@
-//! A value that many tasks watch, as `tokio::sync::watch` has it, but for the order in which they are woken.
+//! A deterministic channel that retains only the latest value, similar to `tokio::sync::watch`.
 //!
-//! Tokio spreads those who wait over several queues at random, so that no simulation can replay what they do
-//! next. Here they are woken in the order in which they began to wait. The lints of this crate ban tokio's.
+//! Tokio's channel distributes waiting tasks randomly over several queues, so a simulation cannot
+//! replay the order in which they wake. Use this channel in code that runs in a simulation.
 //!
+//! # Guarantees
+//! - Waiting tasks are woken in the order in which they began to wait.
+//! - A receiver always sees the latest value, but may miss intermediate values.
+//! - The last value remains readable after all senders have been dropped.
+//!
+//! # Examples
 //! ```
-//! use smalti_core::watch;
+//! use smalti::primitives::watch;
 //!
 //! # futures_util::FutureExt::now_or_never(async {
 //! let (sender, mut receiver) = watch::channel(1);
@@ -30,9 +36,9 @@ struct Shared<T> {
 
 struct State<T> {
     value: T,
-    /// How often the value has changed.
+    /// The number of changes of the value.
     version: u64,
-    /// How many senders there are. Where there is none, the value never changes again.
+    /// The number of senders. If it is zero, the value is final.
     senders: usize,
 }
 
@@ -46,18 +52,33 @@ impl<T> Shared<T> {
     }
 }
 
-/// A value with a first sender and a first receiver.
+/// Creates a channel with an initial value, which the receiver treats as seen.
+///
+/// # Examples
+/// ```
+/// let (sender, receiver) = smalti::primitives::watch::channel("starting");
+/// sender.send_replace("ready");
+/// assert_eq!(*receiver.borrow(), "ready");
+/// ```
 pub fn channel<T>(value: T) -> (Sender<T>, Receiver<T>) {
     let sender = Sender::new(value);
     let receiver = sender.subscribe();
     (sender, receiver)
 }
 
-/// Changes the value. When the last clone is dropped, the receivers learn that no change comes any more.
+/// The sending half of a watch channel. The channel closes when the last clone is dropped.
+///
+/// # Examples
+/// ```
+/// let sender = smalti::primitives::watch::Sender::new(0);
+/// let receiver = sender.subscribe();
+/// sender.send_modify(|count| *count += 1);
+/// assert_eq!(*receiver.borrow(), 1);
+/// ```
 pub struct Sender<T>(Arc<Shared<T>>);
 
 impl<T> Sender<T> {
-    /// A value that nobody watches yet.
+    /// Creates a channel with an initial value and no receivers.
     pub fn new(value: T) -> Self {
         let state = State {
             value,
@@ -70,7 +91,7 @@ impl<T> Sender<T> {
         }))
     }
 
-    /// A receiver that has seen the present value.
+    /// Creates a receiver that treats the current value as seen.
     #[must_use]
     pub fn subscribe(&self) -> Receiver<T> {
         Receiver {
@@ -79,19 +100,19 @@ impl<T> Sender<T> {
         }
     }
 
-    /// The present value. It cannot change before the guard is dropped.
+    /// Borrows the current value. Senders block until the guard is dropped.
     #[must_use]
     pub fn borrow(&self) -> Ref<'_, T> {
         Ref(self.0.read())
     }
 
-    /// Replaces the value, wakes all who wait for a change, and gives the value before.
+    /// Replaces the value, notifies all receivers, and returns the previous value.
     pub fn send_replace(&self, mut value: T) -> T {
         self.send_modify(|present| std::mem::swap(present, &mut value));
         value
     }
 
-    /// Changes the value and wakes all who wait for a change.
+    /// Modifies the value in place and notifies all receivers.
     pub fn send_modify(&self, change: impl FnOnce(&mut T)) {
         self.send_if_modified(|value| {
             change(value);
@@ -99,8 +120,8 @@ impl<T> Sender<T> {
         });
     }
 
-    /// Changes the value, and wakes those who wait only where `change` says that it has changed. Gives what
-    /// `change` says.
+    /// Modifies the value in place, and notifies the receivers only if `change` returns `true`.
+    /// Returns the result of `change`.
     pub fn send_if_modified(&self, change: impl FnOnce(&mut T) -> bool) -> bool {
         let mut state = self.0.write();
         let has_changed = change(&mut state.value);
@@ -138,33 +159,52 @@ impl<T: fmt::Debug> fmt::Debug for Sender<T> {
     }
 }
 
-/// Watches the value: sees the newest, not every one. A clone has seen what the original has seen.
+/// The receiving half of a watch channel.
+///
+/// A receiver sees the latest value, and may miss intermediate values. A clone has seen the same
+/// values as the original.
+///
+/// # Examples
+/// ```
+/// use smalti::primitives::watch::Receiver;
+///
+/// async fn print_changes(mut status: Receiver<String>) {
+///     while status.changed().await.is_ok() {
+///         println!("{}", *status.borrow_and_update());
+///     }
+/// }
+/// ```
 pub struct Receiver<T> {
     shared: Arc<Shared<T>>,
     seen: u64,
 }
 
 impl<T> Receiver<T> {
-    /// The present value. It cannot change before the guard is dropped.
+    /// Borrows the current value without marking it as seen. Senders block until the guard is
+    /// dropped.
     #[must_use]
     pub fn borrow(&self) -> Ref<'_, T> {
         Ref(self.shared.read())
     }
 
-    /// The present value, which [`changed`](Self::changed) then takes as seen.
+    /// Borrows the current value and marks it as seen, so that [`changed`](Self::changed) waits for
+    /// the next change.
     pub fn borrow_and_update(&mut self) -> Ref<'_, T> {
         let state = self.shared.read();
         self.seen = state.version;
         Ref(state)
     }
 
-    /// Completes when there is a value that this receiver has not seen, and takes it as seen. Cancellation safe.
+    /// Waits for a value that this receiver has not seen, and marks it as seen.
     ///
     /// # Errors
     /// Returns [`Stopped::Closed`] if the last value has been seen and all senders were dropped.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe. If the future is dropped, no value is marked as seen.
     pub async fn changed(&mut self) -> Result<(), Stopped> {
         loop {
-            // Before the look at the value, so that no change falls between the two.
+            // Register before reading the value, so that a concurrent change is not missed.
             let changed = self.shared.changed.notified();
             {
                 let state = self.shared.read();
@@ -180,16 +220,22 @@ impl<T> Receiver<T> {
         }
     }
 
-    /// Completes when `condition` holds of the value, and gives it, which is then seen. Cancellation safe.
+    /// Waits until `condition` is true for the value, and returns the value.
+    ///
+    /// The current value is tested first. Each tested value is marked as seen.
     ///
     /// # Errors
     /// Returns [`Stopped::Closed`] if all senders were dropped and the last value does not match.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe. If the future is dropped, only values that did not match have
+    /// been marked as seen.
     pub async fn wait_for(
         &mut self,
         mut condition: impl FnMut(&T) -> bool,
     ) -> Result<Ref<'_, T>, Stopped> {
         loop {
-            // Before the look at the value, so that no change falls between the two.
+            // Register before reading the value, so that a concurrent change is not missed.
             let changed = self.shared.changed.notified();
             {
                 let state = self.shared.read();
@@ -221,7 +267,9 @@ impl<T: fmt::Debug> fmt::Debug for Receiver<T> {
     }
 }
 
-/// A borrowed value, which no sender can change while it is held.
+/// A read guard for the value of a watch channel.
+///
+/// Senders block while a guard exists, so do not hold it across an `.await`.
 pub struct Ref<'a, T>(RwLockReadGuard<'a, State<T>>);
 
 impl<T> Deref for Ref<'_, T> {
@@ -248,7 +296,7 @@ mod tests {
 
     use super::*;
 
-    /// Notes the order in which tasks are woken.
+    /// A waker that records the order in which tasks are woken.
     struct Noted {
         number: usize,
         order: Arc<Mutex<Vec<usize>>>,
@@ -297,7 +345,7 @@ mod tests {
         assert_eq!(early.clone().changed().now_or_never(), Some(Ok(())));
         assert_eq!(early.changed().now_or_never(), Some(Ok(())));
         assert_eq!(early.changed().now_or_never(), None);
-        assert_eq!(late.changed().now_or_never(), None, "it began after it");
+        assert_eq!(late.changed().now_or_never(), None, "a new receiver has seen the current value");
         assert_eq!((*late.borrow(), *sender.borrow()), ('b', 'b'));
     }
 
@@ -320,7 +368,7 @@ mod tests {
             assert!(waiting.as_mut().now_or_never().is_none());
             sender.send_replace(value);
         }
-        let met = waiting.now_or_never().expect("it has been woken");
+        let met = waiting.now_or_never().expect("the condition is met");
         assert_eq!(met.map(|value| *value), Ok(3));
     }
 

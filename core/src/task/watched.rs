@@ -1,4 +1,4 @@
-//! A value that many wait on, each polling by itself, and the moments in which something becomes true of it.
+//! A shared value for hand-written futures, with edge-triggered conditions.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,14 +9,14 @@ use smalti_base::sync::IgnorePoison;
 
 use super::stopped::Stopped;
 
-/// A value, and who is to be woken when it changes.
+/// A value and the wakers of the tasks that wait for it to change.
 pub(crate) struct Watched<T>(Mutex<Inner<T>>);
 
 struct Inner<T> {
     value: T,
     /// Set once the value can no longer change.
     stopped: Option<Stopped>,
-    /// By the number of the watcher, so that they are woken in the order in which they came.
+    /// The wakers by watcher id, so that watchers are woken in the order of their creation.
     wakers: BTreeMap<u64, Waker>,
     watchers: u64,
 }
@@ -35,7 +35,7 @@ impl<T: Clone> Watched<T> {
         self.lock().value.clone()
     }
 
-    /// Replaces the value and wakes all who wait.
+    /// Replaces the value and wakes all watchers.
     pub(crate) fn set(&self, value: T) {
         let mut inner = self.lock();
         let former = std::mem::replace(&mut inner.value, value);
@@ -59,7 +59,7 @@ impl<T: Clone> Watched<T> {
         wakers.into_values().for_each(Waker::wake);
     }
 
-    /// A name for a new watcher.
+    /// Allocates the id of a new watcher.
     pub(crate) fn watcher(&self) -> u64 {
         let mut inner = self.lock();
         inner.watchers += 1;
@@ -73,7 +73,7 @@ impl<T: Clone> Watched<T> {
         (inner.value.clone(), inner.stopped.clone())
     }
 
-    /// Wakes `watcher` no more.
+    /// Removes the waker of `watcher`.
     pub(crate) fn forget(&self, watcher: u64) {
         let waker = self.lock().wakers.remove(&watcher);
         drop(waker);
@@ -84,7 +84,7 @@ impl<T: Clone> Watched<T> {
     }
 }
 
-/// Turns a value into the moments in which something becomes true of it.
+/// An edge-triggered watcher, which fires each time a condition becomes true.
 pub(crate) struct Edge<T: Clone> {
     watched: Arc<Watched<T>>,
     watcher: u64,
@@ -101,7 +101,7 @@ impl<T: Clone> Edge<T> {
         }
     }
 
-    /// The present value.
+    /// Returns the current value.
     pub(crate) fn get(&self) -> T {
         self.watched.get()
     }

@@ -1,4 +1,5 @@
-//! Says whether a peer is let in by its tickets. Streams, groups and functions each open gates of their own.
+//! Gates, which admit peers based on their tickets. Streams, groups and functions each open their
+//! own gates.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -16,10 +17,10 @@ use super::validator::TicketValidator;
 use super::worker::{Event, Waiter};
 use crate::watch;
 
-/// What a gate has decided: whether each peer is let in. Those that are not named are undecided.
+/// Whether each peer is admitted by a gate. Peers that are not in the map are undecided.
 pub(crate) type Decisions = OrdMap<PeerId, bool>;
 
-/// The validators of a gate. A peer is let in that has a good ticket for each.
+/// The validators of a gate. A peer is admitted if it has a valid ticket for every validator.
 #[derive(Clone, Default)]
 pub(crate) struct Validators(Vec<Arc<dyn TicketValidator>>);
 
@@ -40,7 +41,7 @@ impl fmt::Debug for Validators {
     }
 }
 
-/// Makes the gates of a node. A clone is the same.
+/// A shared handle that opens the gates of a node.
 #[derive(Clone)]
 pub(crate) struct Gates {
     events: mpsc::UnboundedSender<Event>,
@@ -53,7 +54,8 @@ impl Gates {
         Self { events, opened }
     }
 
-    /// A gate with these validators; `None` where there are none, and everybody is let in. `name` is for people.
+    /// Opens a gate, or returns `None` if there are no validators and all peers are admitted.
+    /// `name` is used in logs and events.
     pub(crate) fn open(&self, name: impl Into<Arc<str>>, validators: Validators) -> Option<Gate> {
         if validators.0.is_empty() {
             return None;
@@ -67,7 +69,8 @@ impl Gates {
             validators,
             decided,
         };
-        // Fails only where the node shuts down, which leaves all undecided.
+        // Sending fails only if the node is shutting down, in which case all peers remain
+        // undecided.
         let _ = self.events.send(opened);
         Some(Gate(Arc::new(Open {
             id,
@@ -78,7 +81,8 @@ impl Gates {
     }
 }
 
-/// Lets peers in by their tickets. A clone is the same; it closes with the last.
+/// A handle to a gate that admits peers based on their tickets. The gate closes when the last clone
+/// is dropped.
 #[derive(Clone)]
 pub(crate) struct Gate(Arc<Open>);
 
@@ -105,7 +109,8 @@ impl Gate {
         &self.0.name
     }
 
-    /// What was decided on the peer; `None` where it is undecided. From then on it is decided on.
+    /// Returns whether `peer` is admitted. If the peer is undecided, requests a decision and
+    /// returns `None`.
     pub(crate) fn decision(&self, peer: &PeerId) -> Option<bool> {
         let decision = self.0.decisions.borrow().get(peer).copied();
         if decision.is_none() {
@@ -114,13 +119,13 @@ impl Gate {
         decision
     }
 
-    /// Has the peer decided on.
+    /// Requests a decision on `peer`, which is then kept up to date.
     pub(crate) fn want(&self, peer: &PeerId) {
-        // Fails only where the node shuts down.
+        // Sending fails only if the node is shutting down.
         let _ = self.0.events.send(Event::Wanted(self.0.id, *peer));
     }
 
-    /// Whether the peer is let in now.
+    /// Returns whether `peer` is currently admitted.
     pub(crate) fn admits(&self, peer: &PeerId) -> bool {
         self.decision(peer) == Some(true)
     }
@@ -158,7 +163,7 @@ impl Gate {
         }
     }
 
-    /// Watches what is decided.
+    /// Returns a watch of the gate's decisions.
     pub(crate) fn decisions(&self) -> watch::Receiver<Decisions> {
         self.0.decisions.clone()
     }
@@ -183,7 +188,7 @@ pub(crate) async fn while_admitted<F: Future>(
     }
 }
 
-/// The peers on whom something else was decided than before.
+/// Returns the peers whose decisions differ between `before` and `now`.
 pub(crate) fn changes(before: &Decisions, now: &Decisions) -> BTreeSet<PeerId> {
     let changes = before.diff(now).map(|item| match item {
         DiffItem::Add(peer, _) | DiffItem::Remove(peer, _) => *peer,

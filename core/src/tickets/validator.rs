@@ -1,4 +1,4 @@
-//! The application's part: whether a ticket is good.
+//! The trait with which applications validate tickets.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -11,23 +11,25 @@ use smalti_discovery::tickets::{Expiration, TicketClass};
 
 use crate::watch;
 
-/// Says whether a ticket lets its holder in.
+/// A validator that decides whether a ticket admits its holder.
 ///
-/// It must say the same each time for the same ticket, holder, time and keys, and read no clock but [`Holder::now`]: then it works in a simulation, too.
+/// A validator must be deterministic for a given ticket, holder, time and set of keys, and must
+/// read the time only from [`Holder::now`]. It then also works in a simulation.
 ///
+/// # Examples
 /// ```
-/// use smalti_core::tickets::{Expiration, Holder, InvalidTicket, TicketClass, TicketValidator};
-/// use smalti_core::unique_id;
+/// use smalti::tickets::{Expiration, Holder, InvalidTicket, TicketClass, TicketValidator};
+/// use smalti::{PeerId, unique_id};
 ///
-/// /// Lets in the nodes on a list, whatever their ticket says.
-/// struct Listed(Vec<smalti_core::id::PeerId>);
+/// /// Admits the listed nodes, regardless of the contents of their tickets.
+/// struct AllowList(Vec<PeerId>);
 ///
-/// impl TicketValidator for Listed {
+/// impl TicketValidator for AllowList {
 ///     fn class(&self) -> TicketClass {
-///         unique_id!("listed")
+///         unique_id!("allow-list")
 ///     }
 ///
-///     fn validate(&self, _ticket: &[u8], holder: &Holder<'_>) -> Result<Expiration, InvalidTicket> {
+///     fn validate(&self, _: &[u8], holder: &Holder<'_>) -> Result<Expiration, InvalidTicket> {
 ///         if self.0.contains(holder.id()) {
 ///             Ok(Expiration::Never)
 ///         } else {
@@ -37,20 +39,29 @@ use crate::watch;
 /// }
 /// ```
 pub trait TicketValidator: Send + Sync + 'static {
-    /// The tickets that it understands. Holders show it no others.
+    /// Returns the class of tickets that this validator accepts. It receives no tickets of other
+    /// classes.
     fn class(&self) -> TicketClass;
 
-    /// Until when `ticket` lets `holder` in. The connection has proved the holder's key, and nothing else: a ticket that does not name the holder lets in whoever has a
-    /// copy of it.
+    /// Validates `ticket`, and returns the time until which it admits `holder`.
     ///
-    /// Called for each ticket that the holder shows. Called again when the holder changes its tickets, when [the keys change](Self::key_changes), and when a ticket that let the holder in expires.
-    /// A refused ticket is checked again after 1 s, and then less and less often, down to once a minute.
+    /// The connection proves only the holder's key. A ticket that does not name its holder is a
+    /// bearer token, which admits any node that has a copy.
+    ///
+    /// The method is called for each ticket that the holder presents. It is called again if the
+    /// holder changes its tickets, if [the keys change](Self::key_changes), and when the ticket
+    /// that admitted the holder expires. A rejected ticket is validated again with exponential
+    /// backoff from 1 s to 60 s.
     ///
     /// # Errors
-    /// Why it does not. The reason is logged and told in [events](crate::discovery::Event::TicketRejected), and not to the holder.
+    /// Returns the reason for rejecting the ticket. The reason is logged and reported as an
+    /// [event](crate::discovery::Event::TicketRejected), but is not sent to the holder.
     fn validate(&self, ticket: &[u8], holder: &Holder<'_>) -> Result<Expiration, InvalidTicket>;
 
-    /// Changes whenever tickets are to be judged anew, as by other keys. Default: never.
+    /// Returns a watch that changes whenever tickets must be validated again, for example after a
+    /// key rotation.
+    ///
+    /// The default is `None`, for validators whose keys never change.
     fn key_changes(&self) -> Option<watch::Receiver<u64>> {
         None
     }
@@ -64,10 +75,10 @@ pub trait TicketValidator: Send + Sync + 'static {
 ///
 /// # Examples
 /// ```
-/// use smalti_core::tickets::TicketPredicate;
-/// use smalti_core::unique_id;
+/// use smalti::tickets::TicketPredicate;
+/// use smalti::unique_id;
 ///
-/// # fn example(network: smalti_core::Network) {
+/// # fn example(network: smalti::Network) {
 /// let invited = TicketPredicate::new(unique_id!("invitation"), |ticket, _holder| {
 ///     ticket == b"open sesame"
 /// });
@@ -111,7 +122,9 @@ impl<F> fmt::Debug for TicketPredicate<F> {
     }
 }
 
-/// The node that shows a ticket: what the catalog says of it, and what time it is.
+/// The node that presents a ticket, and the time of the validation.
+///
+/// A holder dereferences to the node's catalog entry.
 #[derive(Clone, Copy, Debug)]
 pub struct Holder<'a> {
     entry: &'a PeerEntry,
@@ -119,13 +132,13 @@ pub struct Holder<'a> {
 }
 
 impl<'a> Holder<'a> {
-    /// The node of this entry, at this time. For tests of validators; a node makes its own.
+    /// Creates a holder from a catalog entry and a time, for testing validators.
     #[must_use]
     pub const fn new(entry: &'a PeerEntry, now: WallTime) -> Self {
         Self { entry, now }
     }
 
-    /// The wall clock of the node that judges.
+    /// Returns the wall time of the validating node.
     #[must_use]
     pub const fn now(&self) -> WallTime {
         self.now
@@ -140,7 +153,7 @@ impl Deref for Holder<'_> {
     }
 }
 
-/// Why a ticket does not let its holder in.
+/// The reason why a ticket does not admit its holder.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct InvalidTicket(String);

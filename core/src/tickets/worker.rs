@@ -1,4 +1,4 @@
-//! Runs the machine of tickets: asks peers for theirs, and has them judged.
+//! The worker that drives the ticket state machine, and fetches and validates peers' tickets.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::ControlFlow;
@@ -25,12 +25,12 @@ use crate::task::driver::{Host, drive};
 use crate::task::{Tasks, warn_limited};
 use crate::watch;
 
-/// How long a peer is given to show its tickets, the dial included.
+/// The timeout for fetching a peer's tickets, including the dial.
 const ASK_TIMEOUT: Duration = Duration::from_secs(10);
-/// So many peers are asked at a time.
+/// The maximum number of concurrent fetches.
 const ASKED_MAX: usize = 64;
 
-/// All that can happen around the machine.
+/// An event for the ticket worker.
 pub(crate) enum Event {
     Opened {
         gate: GateId,
@@ -61,7 +61,7 @@ pub(crate) struct Waiter {
     pub(super) reply: oneshot::Sender<bool>,
 }
 
-/// Starts to judge tickets. There is no gate yet.
+/// Starts the ticket server and the ticket worker, and returns the handle that opens gates.
 pub(crate) fn start(
     tasks: &Tasks,
     connections: &Connections,
@@ -99,13 +99,13 @@ pub(crate) fn start(
     Gates::new(events)
 }
 
-/// A gate, as its worker has it.
+/// The worker's state of one gate.
 struct Gate {
     name: Arc<str>,
     validators: Validators,
     decisions: Decisions,
     decided: watch::Sender<Decisions>,
-    /// Why peers were refused, so that people are told once.
+    /// The last reported rejection of each peer, so that each reason is reported only once.
     told: BTreeMap<PeerId, InvalidTicket>,
     closed: CancellationToken,
 }
@@ -117,7 +117,7 @@ struct Worker {
     catalog: Catalog,
     events: mpsc::UnboundedSender<Event>,
     gates: BTreeMap<GateId, Gate>,
-    /// The gates that have decided something in this turn.
+    /// The gates whose decisions have changed in this turn.
     changed: BTreeSet<GateId>,
     asked: Arc<Semaphore>,
     follow_ups: VecDeque<Input>,
@@ -267,7 +267,7 @@ impl Worker {
         (is_announced && machine.is_current(waiter.gate, &waiter.peer)).then_some(false)
     }
 
-    /// Has tickets judged anew when the validator's keys change.
+    /// Revalidates tickets whenever the validator's keys change.
     fn watch_keys(&self, gate: GateId, validator: &dyn TicketValidator, closed: CancellationToken) {
         let Some(mut changes) = validator.key_changes() else {
             return;
@@ -315,19 +315,19 @@ impl Worker {
                     tracing::debug!(
                         peer = %peer.short(),
                         %error,
-                        "a peer does not show its tickets"
+                        "failed to fetch tickets"
                     );
                     None
                 }
                 None => {
                     tracing::debug!(
                         peer = %peer.short(),
-                        "a peer does not show its tickets in time"
+                        "fetching tickets timed out"
                     );
                     None
                 }
             };
-            // Fails only where the node shuts down.
+            // Sending fails only if the node is shutting down.
             let _ = events.send(Event::Answered {
                 peer,
                 class,
@@ -338,15 +338,15 @@ impl Worker {
     }
 
     fn judge(&mut self, gate: GateId, peer: PeerId, tickets: &Shown) {
-        let Some(judge) = self.gates.get(&gate) else {
+        let Some(state) = self.gates.get(&gate) else {
             return;
         };
-        // It has just left the catalog, and is judged where it comes back.
+        // The peer has just left the catalog, and will be validated when it returns.
         let Some(entry) = self.catalog.get(&peer) else {
             return;
         };
         let holder = Holder::new(entry, self.tasks.runtime().wall());
-        let judged = judge.validators.iter().map(|validator| {
+        let judged = state.validators.iter().map(|validator| {
             // The state machine's copy of this node's own tickets can be out of date.
             if peer == self.discovery.local_id() {
                 let own = self.discovery.wallet().shown_to(&peer, validator.class());
@@ -355,7 +355,8 @@ impl Worker {
             let shown = tickets.get(&validator.class());
             best(&**validator, shown.map_or(&[], |it| &**it), &holder)
         });
-        // It needs a good ticket for each, so the first that expires ends it.
+        // The peer needs a valid ticket for every validator, so the earliest expiry ends the
+        // admission.
         let admitted = judged.collect::<Result<Vec<Expiration>, InvalidTicket>>();
         let admitted = admitted.map(|all| all.into_iter().min().unwrap_or(Expiration::Never));
         if let Err(why) = &admitted {
@@ -400,22 +401,23 @@ impl Worker {
     }
 }
 
-/// Until when the best of the tickets lets the holder in, or why none does.
+/// Returns the latest expiry of all valid tickets, or the reason why none is valid.
 fn best(
     validator: &dyn TicketValidator,
     tickets: &[Bytes],
     holder: &Holder<'_>,
 ) -> Result<Expiration, InvalidTicket> {
     let mut best = Err(InvalidTicket::new(
-        "it shows no ticket of the kind that is asked for",
+        "no ticket of the required class was presented",
     ));
     for ticket in tickets {
-        // The application's code reads what a peer has sent. A panic there must not end the task that judges for all gates.
+        // The application's code parses untrusted input here. A panic must not stop the task that
+        // serves all gates.
         let judged = AssertUnwindSafe(|| validator.validate(ticket, holder));
         let judged = catch_unwind(judged)
             .unwrap_or_else(|_| Err(InvalidTicket::new("the validator has panicked")));
         let judged = judged.and_then(|until| match until.is_over(holder.now()) {
-            true => Err(InvalidTicket::new("its ticket has expired")),
+            true => Err(InvalidTicket::new("the ticket has expired")),
             false => Ok(until),
         });
         // If all tickets are invalid, the error describes the newest ticket.

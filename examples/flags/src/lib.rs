@@ -1,16 +1,17 @@
-//! A feature-flag service: every node answers over HTTP, from its own memory, and all have the same flags.
+//! A replicated feature-flag service. Every node serves HTTP requests from its local replica.
 //!
-//! | request | what it does |
+//! | Request | Effect |
 //! | --- | --- |
-//! | `GET /flags` | all flags |
-//! | `GET /flags/{name}` | one flag; 404 where there is none |
-//! | `PUT /flags/{name}` with `{"on": true, "percent": 25}` | sets it, and answers once a majority of the nodes has it on disk |
-//! | `DELETE /flags/{name}` | removes it |
-//! | `GET /changes` | server-sent events: `set` and `removed`, each with the flag's name |
-//! | `GET /readyz` | 200 if the node is ready, or 503 with the reason |
+//! | `GET /flags` | Returns all flags |
+//! | `GET /flags/{name}` | Returns one flag, or 404 if it does not exist |
+//! | `PUT /flags/{name}` | Sets a flag, with a body such as `{"on": true, "percent": 25}` |
+//! | `DELETE /flags/{name}` | Removes a flag |
+//! | `GET /changes` | Streams `set` and `removed` server-sent events with the flag's name |
+//! | `GET /readyz` | Returns 200 if the node is ready, or 503 with the reason |
 //!
-//! Reads may lag some milliseconds behind a write that went to another node. With `?strong=true` they see every write that was answered
-//! before.
+//! A write returns once it is durable on a majority of the nodes. Reads may lag a few milliseconds
+//! behind a write to another node. With `?strong=true`, a read is linearizable and observes every
+//! previously acknowledged write.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -30,12 +31,12 @@ collection! {
     pub Flags = Map<String, Flag>, "flags.flags", durable;
 }
 
-/// Whether a feature is on.
+/// The state of a feature flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Flag {
-    /// Whether it is on for anybody.
+    /// Whether the feature is enabled.
     pub on: bool,
-    /// For how many users of a hundred.
+    /// The percentage of users for whom the feature is enabled.
     #[serde(default = "everybody")]
     pub percent: u8,
 }
@@ -44,7 +45,7 @@ const fn everybody() -> u8 {
     100
 }
 
-/// What goes wrong, as an answer.
+/// An HTTP error response.
 type Failure = (StatusCode, String);
 
 #[derive(Deserialize)]
@@ -53,10 +54,11 @@ struct Reading {
     strong: bool,
 }
 
-/// The service of one node, once it has all flags.
+/// Waits until the local replica has caught up, and returns the routes of the service.
 ///
 /// # Errors
-/// [`OpenError`], for example where the node has no data directory.
+/// Returns [`OpenError`] if the map cannot be opened, for example because the node has no data
+/// directory.
 pub async fn service(network: &Network) -> Result<Router, OpenError> {
     let flags = Flags::online_writer(network).await?;
     let metrics = network.metrics().clone();
@@ -74,7 +76,7 @@ pub async fn service(network: &Network) -> Result<Router, OpenError> {
 
 type Writer = MapWriter<String, Flag>;
 
-/// The flags as the caller wants them.
+/// Returns a view of the flags with the requested consistency.
 async fn view(flags: &Writer, reading: &Reading) -> Result<View<Map<String, Flag>>, Failure> {
     if !reading.strong {
         return Ok(flags.view());
@@ -128,7 +130,7 @@ async fn remove(
     })
 }
 
-/// Tells each change from now on.
+/// Streams all future changes as server-sent events.
 async fn changes(
     State(flags): State<Writer>,
 ) -> Sse<impl Stream<Item = Result<Event, Infallible>> + use<>> {
@@ -137,7 +139,7 @@ async fn changes(
         Ok(match changed.map(|changed| changed.change) {
             Ok(MapChange::Inserted(name, _)) => Event::default().event("set").data(name),
             Ok(MapChange::Removed(name)) => Event::default().event("removed").data(name),
-            // A page that is told this reads all flags again.
+            // This event tells the client to reload all flags.
             _ => Event::default().event("all").data("-"),
         })
     }))

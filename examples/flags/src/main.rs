@@ -15,16 +15,18 @@ use tracing_subscriber::EnvFilter;
 
 type Failure = Box<dyn Error + Send + Sync>;
 
-/// Runs three nodes of a feature-flag service, each with an HTTP port and a data directory of its own, until Ctrl-C.
+/// Run three nodes of a feature-flag service until Ctrl-C.
+///
+/// Each node has a separate HTTP port and data directory.
 #[derive(Parser)]
 #[command(name = "flags", version, args_conflicts_with_subcommands = true)]
 struct Options {
     #[command(subcommand)]
     command: Option<Command>,
-    /// The HTTP port of the first node on loopback; the others take the next two.
+    /// The loopback HTTP port of the first node. The other nodes use the next two ports.
     #[arg(long, default_value_t = 8_080, value_parser = clap::value_parser!(u16).range(1..=65_533))]
     port: u16,
-    /// Where the nodes keep the flags. The next run has them again.
+    /// The directory in which the flags persist across runs.
     #[arg(long, value_name = "DIR", default_value = "target/flags")]
     data_dir: PathBuf,
 }

@@ -1,4 +1,4 @@
-//! Tests the service through its HTTP API in a simulated cluster, with the router of production.
+//! Tests the production router through its HTTP API in a simulated cluster.
 
 use std::error::Error;
 use std::time::Duration;

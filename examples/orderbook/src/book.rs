@@ -1,63 +1,65 @@
-//! The matching engine. An order is matched with the best price on the other side; at equal prices, with the oldest order.
+//! The matching engine, with price-time priority.
+//!
+//! An order matches the best price on the opposite side. At equal prices, the oldest order wins.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 use smalti::PeerId;
 
-/// Which side of the book an order is on.
+/// The side of an order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Side {
-    /// It buys at its price or below.
+    /// Buys at or below the limit price.
     Buy,
-    /// It sells at its price or above.
+    /// Sells at or above the limit price.
     Sell,
 }
 
-/// Names an order.
+/// The unique id of an order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderId {
-    /// The node that has sent it.
+    /// The node that sent the order.
     pub trader: PeerId,
-    /// Counts the orders of this trader, from 0.
+    /// The trader's sequence number for the order, starting at 0.
     pub number: u64,
 }
 
-/// An order with a limit.
+/// A limit order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Order {
-    /// Its name.
+    /// The id of the order.
     pub id: OrderId,
-    /// Whether it buys or sells.
+    /// Whether the order buys or sells.
     pub side: Side,
-    /// The worst price that it accepts, in ticks.
+    /// The limit price, in ticks.
     pub price: u64,
-    /// How much it buys or sells. An order for nothing matches nothing.
+    /// The quantity to buy or sell. An order with a quantity of 0 never matches.
     pub quantity: u64,
 }
 
-/// A trade between an incoming order and one that was in the book.
+/// A trade between an incoming order and a resting order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fill {
-    /// The order that was in the book.
+    /// The id of the resting order.
     pub resting: OrderId,
-    /// The price, which is that of the resting order.
+    /// The price of the trade, which is the resting order's limit price.
     pub price: u64,
-    /// How much was traded.
+    /// The traded quantity.
     pub quantity: u64,
 }
 
-/// What is left of an order in the book.
+/// The unfilled remainder of an order in the book.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Resting {
     id: OrderId,
     quantity: u64,
 }
 
-/// The orders of one side, by price, and at each price the oldest first.
+/// The orders on one side, by price. Each price level is a FIFO queue.
 type Levels = BTreeMap<u64, VecDeque<Resting>>;
 
-/// The orders that wait for a match.
+/// An order book, which holds the resting orders.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Book {
     buys: Levels,
@@ -65,7 +67,7 @@ pub struct Book {
 }
 
 impl Book {
-    /// Matches an order with those in the book. What is left of it stays there.
+    /// Matches `order` against the book and returns the fills. Any remainder rests in the book.
     pub fn submit(&mut self, order: &Order) -> Vec<Fill> {
         let mut left = order.quantity;
         let mut fills = Vec::new();
@@ -119,7 +121,7 @@ mod tests {
 
     use super::*;
 
-    /// The same by looking at every order each time.
+    /// A reference implementation that scans all orders for each match.
     #[derive(Default)]
     struct Model(Vec<Order>);
 
@@ -133,7 +135,7 @@ mod tests {
                     Side::Sell => it.side == Side::Buy && it.price >= order.price,
                 };
                 let candidates = self.0.iter_mut().filter(|it| it.quantity > 0);
-                // The first of equal prices is the oldest.
+                // `min_by_key` returns the first of equal prices, which is the oldest order.
                 let best = candidates
                     .filter(matches)
                     .min_by_key(|it| match order.side {

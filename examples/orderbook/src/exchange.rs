@@ -1,4 +1,4 @@
-//! What the group replicates: the book, and the tape of all that has happened in it.
+//! The replicated state machine, which holds the order book and the tape of execution reports.
 
 use std::collections::BTreeMap;
 
@@ -8,22 +8,22 @@ use smalti::{PeerId, UniqueId, unique_id};
 
 use crate::book::{Book, Fill, Order};
 
-/// An order that the exchange has accepted, and the trades that it made at once.
+/// An execution report: an accepted order and its immediate fills.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// Counts the reports, from 0.
+    /// The sequence number of the report, starting at 0.
     pub number: u64,
-    /// The order.
+    /// The accepted order.
     pub order: Order,
-    /// Its trades with orders that were in the book.
+    /// The order's trades with resting orders.
     pub fills: Vec<Fill>,
 }
 
-/// Asks for the reports from this number on.
+/// A query for the reports starting at the given sequence number.
 #[derive(Clone, Copy, Debug)]
 pub struct ReportsFrom(pub u64);
 
-/// The state of the exchange. It keeps the tape of the whole session.
+/// The state of the exchange, including the tape of the whole session.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Exchange {
     book: Book,
@@ -32,7 +32,7 @@ pub struct Exchange {
     tape: Vec<Report>,
 }
 
-/// The most reports that one query gives.
+/// The maximum number of reports that one query returns.
 const REPORTS_MAX: usize = 500;
 
 impl StateMachine for Exchange {
@@ -46,7 +46,7 @@ impl StateMachine for Exchange {
         unique_id!("orderbook exchange 1")
     }
 
-    /// Gives no report for an order that it has already, nor for one that comes before an earlier one of its trader.
+    /// Matches an order. Returns `None` for a duplicate or out-of-sequence order.
     fn apply(&mut self, order: Order, _: ApplyContext) -> Option<Report> {
         let next = self.next.entry(order.id.trader).or_default();
         if order.id.number != *next {

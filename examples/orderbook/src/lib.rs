@@ -1,16 +1,18 @@
-//! An exchange: traders stream orders, three nodes that form a group match them, and every fill goes out on a tape.
+//! A replicated exchange. Traders publish orders, a Raft group of three nodes matches them, and
+//! every fill is published on a tape.
 //!
-//! | module | what is in it |
+//! | Module | Contents |
 //! | --- | --- |
-//! | [`book`] | the matching engine: price-time priority, no I/O |
-//! | [`exchange`] | the state that the group replicates: the book, and the tape so far |
-//! | [`matcher`] | a node of the group, which takes orders and sends reports |
-//! | [`trader`] | a node that sends orders until each is on the tape |
-//! | [`tape`] | reads the tape: every report once, in order |
+//! | [`book`] | The matching engine, with price-time priority and no I/O |
+//! | [`exchange`] | The replicated state machine, which holds the book and the tape |
+//! | [`matcher`] | A group member, which consumes orders and publishes reports |
+//! | [`trader`] | A node that retries its orders until they appear on the tape |
+//! | [`tape`] | A reader that returns every report exactly once, in order |
 //!
-//! Streams may lose messages when a node dies; the group loses nothing that it has acknowledged. So orders and reports are
-//! numbered. A trader sends an order again until it sees it on the tape, and the exchange ignores an order that it has. A node that reads the tape asks for
-//! the reports that it misses. That is all it takes for every order to be matched exactly once while nodes die.
+//! Streams may lose messages when a node fails, but the group never loses an acknowledged command.
+//! Orders and reports therefore carry sequence numbers. A trader resends an order until it appears
+//! on the tape, and the exchange ignores duplicates. A tape reader requests a replay of the reports
+//! that it missed. As a result, every order is matched exactly once despite node failures.
 
 pub mod book;
 pub mod exchange;

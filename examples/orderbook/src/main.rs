@@ -1,4 +1,4 @@
-//! The exchange as a program: all of it in one process, or one node of it.
+//! Runs the whole exchange in one process, or a single node of the exchange.
 
 use std::error::Error;
 use std::net::SocketAddr;
@@ -16,11 +16,13 @@ use smalti::discovery::{BootstrapPeer, Config};
 use smalti::groups::Group;
 use tokio::runtime::Runtime;
 
-/// Runs an exchange: traders stream orders, three nodes that form a group match them, and a reporter checks that every order was
-/// matched once.
+/// Run a replicated exchange
 ///
-/// Without --role all nodes run in this process. To run each in a process of its own, start a matcher, and give the address that it prints
-/// to all others:
+/// Traders publish orders, a Raft group of three nodes matches them, and a reporter
+/// checks that every order was matched exactly once.
+///
+/// Without --role, all nodes run in this process. To use separate processes, start
+/// one matcher and pass the address that it prints to the other nodes:
 ///
 ///   orderbook --role matcher --listen 127.0.0.1:4433
 ///   orderbook --role matcher --bootstrap ID@127.0.0.1:4433     (twice)
@@ -29,50 +31,49 @@ use tokio::runtime::Runtime;
 #[derive(Clone, Parser)]
 #[command(name = "orderbook", version, verbatim_doc_comment)]
 struct Options {
-    /// Which node of the exchange this process is.
+    /// The role of this process.
     #[arg(long, value_enum, default_value_t = Role::All)]
     role: Role,
     /// The name of the network.
     #[arg(long, default_value = "orderbook")]
     network: String,
-    /// Where this process listens; port 0 takes a free one.
+    /// The address to listen on. Port 0 selects a free port.
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:0")]
     listen: SocketAddr,
-    /// A node of the exchange that runs already.
+    /// The address of a running node of the exchange.
     #[arg(long, value_name = "ID@IP:PORT")]
     bootstrap: Vec<BootstrapPeer>,
-    /// How many traders there are (role all).
+    /// The number of traders (with --role all).
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=50))]
     traders: u8,
-    /// How many orders each trader sends.
+    /// The number of orders that each trader sends.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     orders: u32,
-    /// The time from one order of a trader to the next, in microseconds.
+    /// The interval between a trader's orders, in microseconds.
     #[arg(long, default_value_t = 1_000)]
     pace: u64,
-    /// The orders are drawn from this number.
+    /// The seed for generating random orders.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Kills the leader of the group while the traders trade (role all).
+    /// Kill the group's leader during trading (with --role all).
     #[arg(long)]
     kill_leader: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Role {
-    /// All nodes, in one process.
+    /// Run all nodes in one process.
     All,
-    /// Matches orders; three of them make an exchange.
+    /// Match orders. An exchange has three matchers.
     Matcher,
-    /// Sends orders, and ends once all are matched.
+    /// Send orders, and exit once all are matched.
     Trader,
-    /// Prints every fill until Ctrl-C.
+    /// Print every fill until Ctrl-C.
     Reporter,
 }
 
 type Result<T, E = Box<dyn Error + Send + Sync>> = std::result::Result<T, E>;
 
-/// Nodes that match.
 const MATCHERS: usize = 3;
 
 #[tokio::main]
@@ -128,7 +129,7 @@ async fn matches(network: &Network) -> Result<()> {
     }
 }
 
-/// Prints a line each time that this matcher becomes the leader.
+/// Prints a line each time this matcher becomes the leader.
 async fn tells_when_it_leads(group: &Group<Exchange>) -> Result<()> {
     loop {
         group.when().is_leader().await?;
@@ -154,7 +155,7 @@ impl Options {
     }
 }
 
-/// What the tape has said so far.
+/// Running totals of the reports read from the tape.
 #[derive(Default)]
 struct Tally {
     book: Book,
@@ -164,13 +165,14 @@ struct Tally {
 }
 
 impl Tally {
-    /// Reads one report and matches its order anew: an order that was lost or matched twice would show. `false` at the end of the tape.
+    /// Reads one report and replays its order against a local book, which detects lost and
+    /// duplicated orders. Returns `false` at the end of the tape.
     async fn add_next(&mut self, tape: &mut Tape, prints: bool) -> Result<bool> {
         let Some(report) = tape.next().await else {
             return Ok(false);
         };
         if report.fills != self.book.submit(&report.order) {
-            return Err(format!("report {} does not follow from the tape", report.number).into());
+            return Err(format!("report {} is inconsistent with the earlier reports", report.number).into());
         }
         for fill in report.fills.iter().filter(|_| prints) {
             println!("{} at {}", fill.quantity, fill.price);
@@ -182,7 +184,7 @@ impl Tally {
     }
 }
 
-/// A matcher with threads of its own, so that it can die as a process does.
+/// A matcher on a dedicated runtime, so that it can be killed like a process.
 struct Matcher {
     runtime: Runtime,
     network: Network,
@@ -217,7 +219,7 @@ async fn run_all(options: &Options) -> Result<()> {
     options
         .bootstrap
         .push(matchers[0].network.local().addr().into());
-    // The others take a free port.
+    // The remaining nodes listen on free ports.
     options.listen.set_port(0);
     while matchers.len() < MATCHERS {
         matchers.push(Matcher::start(&options).await?);
@@ -250,7 +252,7 @@ async fn run_all(options: &Options) -> Result<()> {
         if options.kill_leader && tally.orders == expected / 2 {
             let leads = matchers.iter().position(|it| it.group.is_leader());
             let leader = matchers.remove(leads.ok_or("the group has no leader")?);
-            // Nobody is told: its tasks end where they are, and its socket is gone.
+            // Simulate a crash. The tasks stop and the socket closes without notifying any peer.
             leader.runtime.shutdown_background();
             println!("half of {expected} orders are matched: the leader is killed");
         }
@@ -275,7 +277,7 @@ async fn run_all(options: &Options) -> Result<()> {
     for trader in traders {
         trader.await?;
     }
-    // The exchange is over, and keeps nothing: its nodes need not wait for each other.
+    // The exchange persists nothing, so its nodes do not need a graceful shutdown.
     for matcher in matchers {
         matcher.runtime.shutdown_background();
     }

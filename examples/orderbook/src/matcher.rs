@@ -1,4 +1,4 @@
-//! A node of the exchange.
+//! A member of the Raft group that matches orders.
 
 use smalti::groups::{Group, GroupKey, JoinError, Pending};
 use smalti::{Consistency::Weak, Network, Producer};
@@ -8,13 +8,13 @@ use crate::book::Order;
 use crate::exchange::{Exchange, Report, ReportsFrom};
 use crate::tape::Replay;
 
-/// The most orders that a node has handed over and not heard of.
+/// The maximum number of submitted orders whose results are pending.
 const IN_FLIGHT: usize = 1_024;
 
 /// Joins the group that runs the exchange.
 ///
 /// # Errors
-/// [`JoinError`].
+/// Returns [`JoinError`] if the node cannot join the group.
 pub async fn join(network: &Network) -> Result<Group<Exchange>, JoinError> {
     let groups = network.groups();
     // Every node of the network can join. To restrict the group, use `GroupKey::from_secret`.
@@ -22,7 +22,9 @@ pub async fn join(network: &Network) -> Result<Group<Exchange>, JoinError> {
     builder.with_state_machine(Exchange::default()).join().await
 }
 
-/// Runs the node until it shuts down. All matchers hear all orders; the leader of the group takes them.
+/// Runs the matcher until the node shuts down.
+///
+/// Every matcher receives all orders, but only the leader submits them to the group.
 pub async fn run(network: &Network, group: &Group<Exchange>) {
     let reports = network.streams().produce::<Report>();
     let (handed_over, in_flight) = mpsc::channel(IN_FLIGHT);
@@ -40,7 +42,7 @@ async fn take_orders(
 ) {
     let mut orders = network.streams().consume::<Order>();
     while let Some(order) = orders.recv().await {
-        // An order that is lost on the way is not on the tape, and its trader sends it again.
+        // If an order is lost, it does not appear on the tape, and the trader resends it.
         if group.is_leader()
             && let Ok(pending) = group.feed(order).await
             && handed_over.send(pending).await.is_err()
@@ -50,19 +52,19 @@ async fn take_orders(
     }
 }
 
-/// Sends the reports on the orders, in their order.
+/// Publishes the report for each submitted order, in submission order.
 async fn announce(mut in_flight: mpsc::Receiver<Pending<Exchange>>, reports: &Producer<Report>) {
     while let Some(pending) = in_flight.recv().await {
         if let Ok(executed) = pending.await
             && let Some(report) = executed.output
         {
-            // A reader of the tape that misses it asks for it.
+            // A tape reader that misses this report requests a replay.
             let _ = reports.try_send(report);
         }
     }
 }
 
-/// Sends reports again to those who ask.
+/// Serves replay requests by publishing the requested reports again.
 async fn replay(network: &Network, group: &Group<Exchange>, reports: &Producer<Report>) {
     let mut requests = network.streams().consume::<Replay>();
     while let Some(Replay { from }) = requests.recv().await {

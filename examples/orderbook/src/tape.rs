@@ -1,4 +1,4 @@
-//! Reads the tape.
+//! A reader for the tape of execution reports.
 
 use std::time::Duration;
 
@@ -8,28 +8,28 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use crate::exchange::Report;
 
-/// Asks the exchange to send the reports from a number on again.
+/// A request to publish the reports again, starting at a sequence number.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Replay {
-    /// The first that is missing.
+    /// The sequence number of the first missing report.
     pub from: u64,
 }
 
-/// Where no report has come for so long, there may be one that was missed.
+/// A replay is requested if no report arrives in this interval, because one may have been lost.
 const PATIENCE: Duration = Duration::from_millis(200);
 
-/// All reports of the exchange from the first one on: each once, in order.
+/// A reader that returns every report of the exchange exactly once, in order.
 pub struct Tape {
     reports: Consumer<Report>,
     requests: Producer<Replay>,
     next: u64,
-    /// The next report at the last tick.
+    /// The value of `next` at the last tick.
     next_before: u64,
     ticks: Interval,
 }
 
 impl Tape {
-    /// Reads the tape from its beginning.
+    /// Creates a reader that starts at the first report.
     #[must_use]
     pub fn new(network: &Network) -> Self {
         let mut ticks = interval(PATIENCE);
@@ -43,14 +43,17 @@ impl Tape {
         }
     }
 
-    /// The next report; `None` once the node has shut down. Cancellation safe.
+    /// Waits for the next report. Returns `None` once the node has shut down.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
     pub async fn next(&mut self) -> Option<Report> {
         loop {
             smalti::select! {
                 _ = self.ticks.tick() => self.ask_if_stuck(),
                 report = self.reports.recv() => {
                     let report = report?;
-                    // Others are doubles, or come after one that is missing.
+                    // Skip duplicates, and reports that follow a gap.
                     if report.number == self.next {
                         self.next += 1;
                         return Some(report);
@@ -62,7 +65,7 @@ impl Tape {
 
     fn ask_if_stuck(&mut self) {
         if self.next == self.next_before {
-            // Where nobody hears it, the next tick asks again.
+            // If no matcher receives the request, the next tick retries.
             let _ = self.requests.try_send(Replay { from: self.next });
         }
         self.next_before = self.next;

@@ -1,4 +1,4 @@
-//! A node that trades.
+//! A node that sends random orders.
 
 use std::time::Duration;
 
@@ -10,20 +10,20 @@ use tokio::time::{Instant, timeout_at};
 use crate::book::{Order, OrderId, Side};
 use crate::tape::Tape;
 
-/// Orders that are sent before the first of them is on the tape.
+/// The maximum number of orders that have been sent but are not yet on the tape.
 const WINDOW: usize = 500;
 
-/// Where none of them comes to be on the tape for so long, they are sent again.
+/// Outstanding orders are resent if none of them appears on the tape within this time.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// What a trader does.
+/// The workload of a trader.
 #[derive(Clone, Copy, Debug)]
 pub struct Trading {
-    /// The orders are drawn from this number.
+    /// The seed for generating random orders.
     pub seed: u64,
-    /// How many there are.
+    /// The number of orders to send.
     pub orders: usize,
-    /// The time from one order to the next.
+    /// The interval between orders.
     pub pace: Duration,
 }
 

@@ -1,4 +1,4 @@
-//! The exchange as processes, some of which are killed.
+//! Runs the exchange as separate processes and kills some of them.
 #![cfg(unix)]
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -12,7 +12,7 @@ use orderbook::tape::Tape;
 use smalti::Network;
 use smalti::discovery::{Config, PeerAddr};
 
-/// What every wait of this test is bounded by. Nothing here should come near it.
+/// The timeout for every wait. A passing test takes far less time.
 const PATIENCE: Duration = Duration::from_secs(90);
 const ORDERS: usize = 3_000;
 
@@ -44,7 +44,7 @@ impl Process {
 
     fn line(&self) -> String {
         let line = self.lines.recv_timeout(PATIENCE);
-        line.expect("it goes on to print lines")
+        line.expect("the process should print another line")
     }
 }
 
@@ -74,26 +74,26 @@ async fn no_fill_is_lost_or_doubled_while_the_leader_a_trader_and_a_reporter_are
     reporter.line();
     let (killed, mut stays) = (trader(1), trader(2));
 
-    // Some are matched, of both most likely.
+    // Wait for some fills, most likely from both traders.
     for _ in 0..200 {
         reporter.line();
     }
     drop((killed, reporter));
-    // The node that has said so last leads.
+    // The leader is the matcher that has printed a leadership line.
     let leads = matchers.iter().position(|it| it.lines.try_recv().is_ok());
-    drop(matchers.remove(leads.expect("a matcher leads, or nothing were matched")));
+    drop(matchers.remove(leads.expect("a matcher should be the leader, since orders were matched")));
     let late = Process::start("reporter", &addresses, &[]);
     late.line();
     let ended = tokio::task::spawn_blocking(move || stays.child.wait().unwrap());
     let ended = tokio::time::timeout(PATIENCE, ended).await;
     assert!(
         ended
-            .expect("all its orders are matched")
+            .expect("the surviving trader's orders should all be matched")
             .unwrap()
             .success()
     );
 
-    // The whole tape, against a book that has seen the same orders.
+    // Check the whole tape against a local book that replays the same orders.
     let peers: Vec<PeerAddr> = addresses.iter().map(|it| it.parse().unwrap()).collect();
     let network = Network::builder("orderbook")
         .no_auto_bootstrap()
@@ -108,7 +108,7 @@ async fn no_fill_is_lost_or_doubled_while_the_leader_a_trader_and_a_reporter_are
     let mut first = None;
     while of_first.len().max(of_second.len()) < ORDERS {
         let report = tokio::time::timeout(PATIENCE, tape.next()).await;
-        let report = report.expect("the tape goes on").unwrap();
+        let report = report.expect("the tape should have another report").unwrap();
         assert_eq!(report.fills, book.submit(&report.order));
         fills.extend(report.fills);
         let trader = report.order.id.trader;
@@ -121,10 +121,10 @@ async fn no_fill_is_lost_or_doubled_while_the_leader_a_trader_and_a_reporter_are
     for numbers in [of_first, of_second] {
         assert!(
             numbers.iter().copied().eq(0..numbers.len() as u64),
-            "each is there once"
+            "each order should be on the tape exactly once"
         );
     }
-    // A reporter that came after all this had begun has printed the same.
+    // The reporter that joined late must have printed the same fills.
     for fill in &fills {
         assert_eq!(late.line(), format!("{} at {}", fill.quantity, fill.price));
     }

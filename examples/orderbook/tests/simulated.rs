@@ -1,4 +1,4 @@
-//! The exchange in a simulated network: matchers die one after the other, and packets are lost.
+//! Simulates the exchange with packet loss while the matchers crash one after another.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use smalti_sim::{AppResult, Simulation, check};
 
 const MATCHERS: [&str; 3] = ["matcher 1", "matcher 2", "matcher 3"];
 const TRADERS: [(&str, u64); 2] = [("trader 1", 1), ("trader 2", 2)];
-/// They last as long as matchers die.
+/// Enough orders for trading to continue throughout the crashes.
 const ORDERS: usize = 120;
 const PACE: Duration = Duration::from_millis(400);
 
@@ -22,7 +22,7 @@ async fn matches(network: Network) -> AppResult {
     Ok(())
 }
 
-/// Every order is on the tape once, with the fills that follow from all before it.
+/// Checks that every order is on the tape once, with fills consistent with the earlier orders.
 async fn reads_the_tape(network: Network) -> AppResult {
     let mut tape = Tape::new(&network);
     let mut book = Book::default();

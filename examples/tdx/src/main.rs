@@ -1,14 +1,17 @@
-//! Data for those alone that run the right software in a trust domain of Intel TDX.
+//! Restricts a stream to consumers that run attested software in an Intel TDX trust domain.
 //!
-//! The same program runs on both sides. Outside of a trust domain it produces secrets, and accepts only consumers that prove what they run on. Inside it consumes them, and
-//! counts them in a collection that only equal trust domains can open.
+//! Both sides run the same binary. Outside a trust domain, the node produces secrets and accepts
+//! only consumers with a valid attestation. Inside a trust domain, the node consumes the secrets
+//! and counts them in a map that only trust domains with the same measurements can open.
 //!
 //! ```console
 //! $ cargo run -p tdx-example -- --software keys
-//! $ cargo run -p tdx-example -- --software keys --inside --bootstrap ID@IP:PORT      # in another terminal
+//! # In another terminal:
+//! $ cargo run -p tdx-example -- --software keys --inside --bootstrap ID@IP:PORT
 //! ```
 //!
-//! With `--software` a machine without TDX plays one with it. Without, the program finds out by itself where it runs; `examples/tdx/image` packs it for a trust domain.
+//! `--software` emulates TDX on a machine that lacks it. Without that option, the binary detects
+//! whether it runs in a trust domain. `examples/tdx/image` packages the binary as a guest image.
 
 use std::error::Error;
 use std::net::SocketAddr;
@@ -27,20 +30,21 @@ use smalti::tickets::tdx::{
 };
 use smalti::{Network, collection, stream};
 
-/// The firmware that consumers must run, as the command line names it.
+/// The firmware measurement that consumers must have, from `--mrtd`.
 static FIRMWARE: OnceLock<Measurement> = OnceLock::new();
 
 stream! {
-    /// What only the right software may see.
+    /// Secrets that only attested consumers may receive.
     pub Secrets = String, "tdx.secrets", consumer require_ticket: trusted()
 }
 
 collection! {
-    /// How many secrets each consumer has seen. Only equal trust domains have it.
+    /// The number of secrets that each consumer has received. Only trust domains with the same
+    /// measurements can replicate this map.
     pub Seen = Map<String, u64>, "tdx.seen", require_ticket: Tdx::new().require_own_mrtd().require_own_rtmr2()
 }
 
-/// The trust domains that may consume secrets.
+/// Returns the validator for consumers of `Secrets`.
 fn trusted() -> Tdx {
     match FIRMWARE.get() {
         Some(firmware) => Tdx::new().require_mrtd(*firmware),
@@ -48,23 +52,23 @@ fn trusted() -> Tdx {
     }
 }
 
-/// Sends secrets to trust domains, or consumes them in one.
+/// Send secrets to trust domains, or consume them in one.
 #[derive(Parser)]
 #[command(name = "tdx-example", version)]
 struct Options {
-    /// Plays a machine with TDX, whose keys are kept in this file. All who are to trust each other need the same.
+    /// Emulate TDX with the keys in this file. Nodes must share the file to trust each other.
     #[arg(long, value_name = "FILE")]
     software: Option<PathBuf>,
-    /// With --software: plays the inside of a trust domain.
+    /// Emulate running inside a trust domain (requires --software).
     #[arg(long, requires = "software")]
     inside: bool,
     /// The measurement of the firmware (MRTD) that consumers must run [default: any].
     #[arg(long, value_name = "HEX")]
     mrtd: Option<Measurement>,
-    /// A node to join through, as it prints itself.
+    /// The address of a node to join through, as printed by that node.
     #[arg(long, value_name = "ID@IP:PORT")]
     bootstrap: Option<BootstrapPeer>,
-    /// Where to listen [default: all interfaces, a free port].
+    /// The address to listen on [default: all interfaces, a free port].
     #[arg(long, value_name = "IP:PORT")]
     listen: Option<SocketAddr>,
 }
@@ -124,7 +128,7 @@ async fn produce(network: &Network) -> Result<(), Box<dyn Error>> {
     println!("outside of a trust domain: this node produces secrets");
     let mut secrets = Secrets::producer(network).build()?;
     for number in 1_u64.. {
-        // It waits until somebody is there who may have it.
+        // `send` waits until an authorized consumer has subscribed.
         secrets.send(format!("secret {number}")).await?;
         println!("sent secret {number}");
         tokio::time::sleep(Duration::from_millis(500)).await;

@@ -1,4 +1,4 @@
-//! Both sides as processes, on a machine without TDX.
+//! Runs the producer and the consumers as processes, with emulated TDX.
 #![cfg(unix)]
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -7,14 +7,14 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
-/// What every wait of this test is bounded by. Nothing here should come near it.
+/// The timeout for every wait. A passing test takes far less time.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 struct Process {
     child: Child,
-    /// What it prints.
+    /// The lines of stdout.
     lines: Receiver<String>,
-    /// Its log.
+    /// The lines of stderr.
     log: Receiver<String>,
 }
 
@@ -48,7 +48,7 @@ impl Process {
     fn line(&self) -> String {
         self.lines
             .recv_timeout(PATIENCE)
-            .expect("it goes on to print lines")
+            .expect("the process should print another line")
     }
 }
 
@@ -79,7 +79,7 @@ fn a_trust_domain_gets_the_secrets_and_another_machine_does_not() {
         first.starts_with("secret ") && first.ends_with("number 1 of this node"),
         "{first}"
     );
-    // Nobody who is trusted vouches for this one.
+    // This node's attestation is signed with keys that the producer does not trust.
     let stranger = inside(&other);
     stranger.line();
     assert!(stranger.line().contains("consumes"));
@@ -89,10 +89,10 @@ fn a_trust_domain_gets_the_secrets_and_another_machine_does_not() {
         .unwrap()
         .contains("peer has no valid ticket")
     {}
-    // Those who are let in get the next one by then.
+    // Wait until the authorized consumer has received another secret.
     while trusted.lines.try_recv().is_ok() {}
     trusted.line();
-    assert!(stranger.lines.try_recv().is_err(), "it has got a secret");
+    assert!(stranger.lines.try_recv().is_err(), "the untrusted node received a secret");
     for file in [machine, other] {
         std::fs::remove_file(file).unwrap();
     }

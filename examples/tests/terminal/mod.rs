@@ -1,4 +1,4 @@
-//! Programs in terminals of their own, driven by keys and read from the screen.
+//! Runs a process in a pseudo-terminal, sends keystrokes to it and reads its screen.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::io::{Read, Write};
@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use pty_process::Size;
 use pty_process::blocking::{Command, Pty};
 
-/// What every wait is bounded by. Nothing here should come near it.
-const PATIENCE: Duration = Duration::from_secs(90);
+/// The timeout for every wait. A passing test takes far less time.
+const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A program in a terminal of 24 lines and 80 columns. Killed when dropped.
+/// A process in a terminal of 24 rows and 80 columns. The process is killed when dropped.
 pub(crate) struct InTerminal {
     process: Child,
     terminal: Pty,
@@ -37,7 +37,7 @@ impl InTerminal {
         let mut reader = std::fs::File::from(fd.unwrap());
         std::thread::spawn(move || {
             let mut bytes = [0; 4_096];
-            // It ends by an error where the process has closed the terminal.
+            // The read fails once the process has closed the terminal.
             while let Ok(len @ 1..) = reader.read(&mut bytes) {
                 if sender.send(bytes[..len].to_vec()).is_err() {
                     return;
@@ -45,7 +45,7 @@ impl InTerminal {
             }
         });
         Self {
-            process: process.expect("the program has been built"),
+            process: process.expect("the binary should have been built"),
             terminal,
             output,
             screen: vt100::Parser::new(24, 80, 0),
@@ -56,27 +56,27 @@ impl InTerminal {
         self.terminal.write_all(keys.as_bytes()).unwrap();
     }
 
-    /// Waits until all of these are on the screen, and none of those.
-    pub(crate) fn sees(&mut self, there: &[&str], gone: &[&str]) {
-        let deadline = Instant::now() + PATIENCE;
+    /// Waits until the screen shows every string in `present` and no string in `absent`.
+    pub(crate) fn sees(&mut self, present: &[&str], absent: &[&str]) {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let screen = self.screen.screen().contents();
-            let is_there = there.iter().all(|it| screen.contains(it));
-            if is_there && !gone.iter().any(|it| screen.contains(it)) {
+            let is_present = present.iter().all(|it| screen.contains(it));
+            if is_present && !absent.iter().any(|it| screen.contains(it)) {
                 return;
             }
             let left = deadline.saturating_duration_since(Instant::now());
             match self.output.recv_timeout(left) {
                 Ok(bytes) => self.screen.process(&bytes),
                 Err(RecvTimeoutError::Timeout) => {
-                    panic!("not there in time: {there:?} in\n{screen}")
+                    panic!("timed out waiting for {present:?} in\n{screen}")
                 }
-                Err(RecvTimeoutError::Disconnected) => panic!("it has ended with\n{screen}"),
+                Err(RecvTimeoutError::Disconnected) => panic!("the process exited with this screen:\n{screen}"),
             }
         }
     }
 
-    /// Waits until the program ends.
+    /// Waits until the process exits.
     pub(crate) fn ends(&mut self) -> ExitStatus {
         self.process.wait().unwrap()
     }

@@ -1,4 +1,5 @@
-//! Drives discovery machines without a network: nobody can be dialled, and sessions run at once.
+//! Drives discovery state machines without a network. Dials fail, and sessions complete
+//! immediately.
 
 use std::collections::VecDeque;
 
@@ -16,25 +17,25 @@ use smalti_discovery::{
 
 use super::pool::{PURGE_AFTER, WALL};
 
-/// The network of all nodes.
+/// The name of the network that all nodes join.
 pub(super) const NETWORK: &str = "fuzz";
-/// A node that was outbid under its own name has moved above that after this time.
+/// The time within which a node outranks a higher entry that it has received under its own id.
 pub(super) const RAISE_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// The peer that all gossip comes from.
 const NEIGHBOUR: PeerId = PeerId::from_bytes([1; 32]);
 
-/// The maximum number of outputs per step, and of timeouts per act.
+/// The maximum number of outputs per step, and of timeouts per action.
 const LIMIT: usize = 4_096;
-/// Messages of one session.
+/// The maximum number of messages in one session.
 const MESSAGES_MAX: usize = 256;
 
-/// The key of the peer or node called `name`.
+/// Returns the key of the peer or node called `name`.
 pub(super) fn key(name: &str) -> SecretKey {
     SecretKey::from(name)
 }
 
-/// A machine that starts when its wall clock reads `wall`.
+/// Creates a discovery state machine whose wall clock starts at `wall`.
 pub(super) fn discovery(
     name: &str,
     network: &str,
@@ -49,13 +50,13 @@ pub(super) fn discovery(
     };
     let config = Config::builder()
         .with_purge_after(PURGE_AFTER)
-        // Signing takes most of the time, so the nodes repeat themselves seldom.
+        // Signing dominates the run time, so the nodes announce themselves rarely.
         .with_announce_interval(PURGE_AFTER / 2)
         .with_announce_jitter(0.0)
         .with_tags(run)
         .no_auto_bootstrap()
         .build()
-        .expect("the configuration makes sense");
+        .expect("the configuration is valid");
     let mut driver = isolated(Instant::ZERO, identity, config, rng).with_limit(LIMIT);
     driver.responder = offline;
     driver.drain();
@@ -128,7 +129,7 @@ pub(super) struct Node {
     pub(super) id: PeerId,
     pub(super) driver: Driver<testing::Node>,
     sessions_accepted: u64,
-    /// The greatest entry heard under its own name.
+    /// The highest entry that the node has received under its own id.
     outbid: Option<VerifiedEntry>,
 }
 
@@ -148,7 +149,7 @@ impl Node {
     }
 
     pub(super) fn own(&self) -> &VerifiedEntry {
-        self.catalog().local().expect("a node knows itself")
+        self.catalog().local().expect("the catalog has a local entry")
     }
 
     pub(super) fn gossip(&mut self, records: Vec<Aged<VerifiedEntry>>) {
@@ -167,7 +168,7 @@ impl Node {
             age_ms: 0,
         };
         self.gossip(vec![record]);
-        assert!(self.own().precedence(&before).is_ge(), "a node went back");
+        assert!(self.own().precedence(&before).is_ge(), "the local entry regressed");
         let outbid = self.outbid.get_or_insert_with(|| entry.clone());
         if entry.precedence(outbid).is_gt() {
             *outbid = entry.clone();
@@ -177,7 +178,7 @@ impl Node {
     pub(super) fn check_own_is_above(&self) {
         if let Some(outbid) = &self.outbid {
             let is_above = self.own().precedence(outbid).is_gt();
-            assert!(is_above, "{:?} is not above {outbid:?}", self.own());
+            assert!(is_above, "{:?} does not outrank {outbid:?}", self.own());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The entries that scripts deliver, made once by real machines.
+//! The entries that scripts deliver, which real state machines generate once.
 
 use std::sync::LazyLock;
 
@@ -11,25 +11,25 @@ use super::NODES;
 use super::nodes::{NETWORK, discovery, key};
 use crate::script::Script;
 
-/// The age at which entries are purged: the default.
+/// The age at which entries are purged, which is the default.
 pub(super) const PURGE_AFTER: Duration = Duration::from_secs(300);
-/// Time between two entries of one peer.
+/// The time between two entries of one peer.
 pub(super) const GAP: Duration = Duration::from_secs(40);
 /// The wall clock of every node at its start.
 pub(super) const WALL: WallTime = WallTime::from_micros(EPOCH);
 
-/// Peers that speak.
+/// The number of peers that publish entries.
 const PEERS: usize = 3;
-/// How often each of them starts; each run ends with a departure.
+/// The number of runs of each peer. Each run ends with a departure.
 const RUNS: u32 = 2;
-/// Entries of one run.
+/// The number of entries in one run.
 const ENTRIES_PER_RUN: u32 = 4;
-/// Every entry exists in so many variants of one version, as when a key is used twice.
+/// The number of variants of each entry that have the same version, as when two nodes share a key.
 const TWINS: u32 = 2;
 
 pub(super) static POOL: LazyLock<Pool> = LazyLock::new(Pool::new);
 
-/// An entry, and when its peer has made it.
+/// An entry and its creation time.
 #[derive(Clone)]
 pub(super) struct Born {
     pub(super) at: Instant,
@@ -41,7 +41,7 @@ impl Born {
         now.since(self.at) >= PURGE_AFTER
     }
 
-    /// The entry as it travels at `now`.
+    /// Returns the entry with its age at `now`, as gossip carries it.
     pub(super) fn aged(&self, now: Instant) -> Aged<VerifiedEntry> {
         let age_ms = now.since(self.at).as_millis();
         Aged {
@@ -54,9 +54,9 @@ impl Born {
 pub(super) struct Pool {
     pub(super) peers: Vec<PeerId>,
     pub(super) entries: Vec<Born>,
-    /// What no node takes: it is of another network.
+    /// An entry of another network, which every node rejects.
     pub(super) refused: VerifiedEntry,
-    /// For each node, what is said under its key by another run of it.
+    /// For each node, the entries that another run has published under its key.
     pub(super) own: Vec<Vec<VerifiedEntry>>,
 }
 
@@ -80,14 +80,14 @@ impl Pool {
         }
     }
 
-    /// An entry that the script names by its peer and its place in the order of birth.
+    /// Returns the entry that the script selects by peer and by index in creation order.
     pub(super) fn choose(&self, script: &mut Script<'_>) -> &Born {
         let of_peer = self.entries.len() / PEERS;
         &self.entries[script.below(PEERS) * of_peer + script.below(of_peer)]
     }
 }
 
-/// All that a peer ever says, in the order of birth.
+/// Returns all entries of a peer in creation order.
 fn lives(name: &str) -> Vec<Born> {
     let mut lives = Vec::new();
     for run in 0..RUNS {
@@ -104,7 +104,7 @@ fn lives(name: &str) -> Vec<Born> {
     lives
 }
 
-/// What one run of a peer says, from its start to its departure.
+/// Returns the entries of one run of a peer, from its start to its departure.
 fn life(name: &str, network: &str, wall: WallTime, twin: u32) -> impl Iterator<Item = Born> {
     let mut driver = discovery(name, network, wall, &format!("twin {twin}"));
     (0..ENTRIES_PER_RUN).map(move |i| {
@@ -118,7 +118,7 @@ fn life(name: &str, network: &str, wall: WallTime, twin: u32) -> impl Iterator<I
             request(&mut driver, command).expect("the command is valid");
         }
         let entry = driver.machine.catalog().local();
-        let entry = entry.expect("a node knows itself");
+        let entry = entry.expect("the catalog has a local entry");
         Born {
             at,
             entry: entry.clone(),

@@ -19,7 +19,7 @@ const MESSAGES_MAX: usize = 512;
 /// The maximum number of consecutive timeouts of a node at the same instant.
 const TIMEOUTS_MAX: usize = 8;
 
-/// How a group is run.
+/// The configuration of a fuzzed group.
 pub(super) struct Setup {
     pub(super) config: Config,
     /// A bit for each node that performs the readiness check.
@@ -261,7 +261,7 @@ mod tests {
 
     const STEPS: usize = 300;
 
-    /// Three durable members, after a command of each.
+    /// Returns a group of three durable members, each of which has executed one command.
     fn group() -> Group {
         let mut group = Group::new(setup(&mut Script::new(&[0, 2, 1, 0, 4, 15, 7, 0])));
         go_on(&mut group);
@@ -270,7 +270,7 @@ mod tests {
         group
     }
 
-    /// The highest index that was acknowledged.
+    /// Returns the highest acknowledged index.
     fn acked(group: &Group) -> Option<Index> {
         group
             .cluster
@@ -292,7 +292,7 @@ mod tests {
         }
     }
 
-    /// All nodes start again, each with what `change` makes of its disk.
+    /// Restarts all nodes after applying `change` to each disk.
     fn restart(group: &mut Group, change: impl Fn(Image) -> Image) {
         for node in 0..3 {
             group.crash(node, usize::MAX);
@@ -321,7 +321,7 @@ mod tests {
     #[should_panic(expected = "leader completeness")]
     fn disks_that_forget_what_was_committed_are_found() {
         restart(&mut group(), |image| {
-            let mut found = image.recovered().expect("it has a hard state");
+            let mut found = image.recovered().expect("the disk has a hard state");
             found.entries.truncate(1);
             found.into()
         });

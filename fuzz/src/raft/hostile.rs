@@ -1,5 +1,5 @@
-//! What a member may say that keeps to no rule: numbers at the edges, entries of all kinds, answers that
-//! nobody honest would give.
+//! Generates the messages of a Byzantine member: boundary values, entries of all kinds, and
+//! responses that no honest member would send.
 
 mod generations;
 
@@ -19,12 +19,12 @@ use smalti_consensus::{
 use super::group::Group;
 use crate::script::Script;
 
-/// Entries of one message.
+/// The bound on the number of entries in one message.
 const ENTRIES_MAX: usize = 6;
-/// Bytes that a script decodes at once.
+/// The bound on the number of script bytes that are decoded as one message.
 const DECODED_MAX: usize = 96;
 
-/// The member that something is said to, and what there is to know of it.
+/// A generator of forged messages, with access to the status of the receiver.
 struct Liar<'a, 's, 'i> {
     group: &'a Group,
     from: usize,
@@ -32,7 +32,7 @@ struct Liar<'a, 's, 'i> {
     script: &'s mut Script<'i>,
 }
 
-/// A message from `from` to `to`, whatever it says; `None` where one of them has never been up.
+/// Returns an arbitrary message from `from` to `to`, or `None` if `to` is down.
 pub(super) fn message(
     group: &Group,
     from: usize,
@@ -44,14 +44,14 @@ pub(super) fn message(
     Some(liar.packet(to, message))
 }
 
-/// An answer to a message, of whoever was to get it.
+/// Returns a forged response from the receiver of a message.
 pub(super) fn answer(group: &Group, asked: &Packet, script: &mut Script<'_>) -> Option<Packet> {
     let mut liar = Liar::new(group, asked.to, asked.from, script)?;
     let message = liar.answer(&asked.envelope.message)?;
     Some(liar.packet(asked.from, message))
 }
 
-/// What the script's bytes decode to: a whole envelope, or a message in an envelope of `from`.
+/// Decodes bytes of the script as a whole envelope, or as a message in an envelope of `from`.
 pub(super) fn decoded(
     group: &Group,
     from: usize,
@@ -69,11 +69,11 @@ pub(super) fn decoded(
     Some(Liar::new(group, from, to, script)?.packet(to, message))
 }
 
-/// The message with some of its bytes changed, where that is one.
+/// Mutates a few bytes of a message. Returns `None` if the result cannot be decoded.
 pub(super) fn mutated(packet: &Packet, script: &mut Script<'_>) -> Option<Packet> {
-    let mut bytes = encode(&packet.envelope).expect("it was made of what can be encoded");
+    let mut bytes = encode(&packet.envelope).expect("the envelope can be encoded");
     for _ in 0..=script.below(3) {
-        // Names and the like come first and make up most of it: what is said comes last.
+        // The ids at the start make up most of an envelope, and the message is at the end.
         let back = 1 + usize::from(script.byte());
         let at = bytes.len().saturating_sub(back);
         bytes[at] ^= script.byte();
@@ -101,7 +101,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
         self.script.below(of) == 0
     }
 
-    /// That a message was passed on, or is to be.
+    /// Returns a header that marks a message as relayed, or as to be relayed.
     fn relay(&mut self) -> Relay {
         let other = peer(self.script.below(self.group.size() + 1));
         match self.script.below(4) {
@@ -111,7 +111,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
         }
     }
 
-    /// An envelope that its addressee takes, most of the time.
+    /// Wraps a message in an envelope that the receiver usually accepts.
     fn packet(&mut self, to: usize, message: Message) -> Packet {
         let unknown = (Incarnation::from_bytes([0; 16]), Run::default(), None);
         let (mut from, mut run, theirs) = self
@@ -258,7 +258,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
         }
     }
 
-    /// Those of an honest member, but for one in a while.
+    /// Returns the shared options of an honest member, with occasional deviations.
     fn terms(&mut self) -> Terms {
         let terms = Terms {
             storage: self.group.setup.config.storage,
@@ -301,7 +301,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
             let bytes = Bytes::copy_from_slice(self.script.take(len));
             let count = self.number(2) as u32;
             let encoded = encode(&(count, 0_u64, bytes)).expect("numbers and bytes can be encoded");
-            return decode(&encoded).expect("it is what commands are made of");
+            return decode(&encoded).expect("the tuple has the layout of commands");
         }
         let mut commands = CommandsBuilder::default();
         for _ in 0..self.script.below(4) {
@@ -474,8 +474,8 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
         })
     }
 
-    /// The chunks of the snapshot that is made up for a position. Sessions and state follow from it alone, so
-    /// that its chunks can be told when they are asked for.
+    /// Returns the chunks of a forged snapshot. The sessions and the state are derived from the
+    /// position, so that later chunk requests get matching responses.
     fn chunks(&self, position: Position) -> Vec<Bytes> {
         let edge = if position.term.0.is_multiple_of(2) {
             u64::MAX
@@ -640,7 +640,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
         }
     }
 
-    /// The answer to a writer that looks for what readers have.
+    /// Returns a response to a writer that restores the group from read-only members.
     fn kept(&mut self, asked: &Kept) -> Option<Kept> {
         Some(match asked {
             Kept::Ask => {

@@ -1,5 +1,7 @@
-//! What it costs a writer that readers join, and how long these take. Writer and late reader are processes of their own,
-//! so that the memory of each can be told: this program, started again with another role.
+//! Measures how long readers take to join, and their impact on the writer.
+//!
+//! The writer and the late reader run in separate processes, so that their memory can be measured
+//! separately. Both are this binary, started with a role argument.
 
 use std::fmt;
 use std::io::{BufRead, BufReader, Write};
@@ -17,30 +19,30 @@ use tokio::sync::oneshot;
 use super::common::{CALLS, cpu_time, runtime};
 use super::{EXTENDED, ID, Numbers, SPAN, node, node_at};
 
-/// What there is to catch up with.
+/// The size of the map that the reader must catch up with.
 const ENTRIES: u64 = 1_000_000;
-/// Inserts that wait at the same time: as many as make the writer's full rate.
+/// The number of concurrent inserts, which is enough to saturate the writer.
 const IN_FLIGHT: usize = 256;
-/// Readers that follow one writer.
+/// The number of readers in the `crowd` benchmark.
 const READERS: usize = 16;
 
 const WRITER: &str = "join-writer";
 const READER: &str = "join-reader";
 
-/// Which processors the two processes run on.
+/// The CPU affinity of the two processes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cores {
-    /// All of them, for both.
+    /// Both processes share all cores.
     Shared,
-    /// One each, as on two machines. Takes two cores, and Linux's `taskset`.
+    /// Each process has one core, as if on separate machines. Requires two cores and `taskset`.
     OneEach,
 }
 
 impl Cores {
-    /// Said to the writer, which starts the reader.
+    /// The argument that passes `OneEach` to the writer, which starts the reader.
     const ONE_EACH: &'static str = "one-core-each";
 
-    /// A command that runs `program` on the core of this number, where each has one.
+    /// Returns a command that runs `program`, pinned to `core` in `OneEach` mode.
     fn command(self, core: usize, program: &Path) -> Command {
         match self {
             Self::Shared => Command::new(program),
@@ -53,7 +55,7 @@ impl Cores {
     }
 }
 
-/// Plays the role that this process was started for, if it was for one.
+/// Runs the role that `arguments` name. Returns `false` if they do not name a role.
 pub(crate) fn play(arguments: &[String]) -> bool {
     match arguments {
         [role] if role == WRITER => runtime(2).block_on(write(Cores::Shared)),
@@ -61,7 +63,7 @@ pub(crate) fn play(arguments: &[String]) -> bool {
             runtime(2).block_on(write(Cores::OneEach));
         }
         [role, address] if role == READER => {
-            let address = address.parse().expect("the writer gives an address");
+            let address = address.parse().expect("invalid writer address");
             runtime(2).block_on(read(address));
         }
         _ => return false,
@@ -69,25 +71,25 @@ pub(crate) fn play(arguments: &[String]) -> bool {
     true
 }
 
-/// A reader joins a map of a million entries while its writer writes as fast as it can.
+/// Measures a reader that joins a map of a million entries while the writer is saturated.
 pub(crate) fn join(cores: Cores) {
     let mut arguments = vec![WRITER];
     if cores == Cores::OneEach {
         arguments.push(Cores::ONE_EACH);
     }
     let mut writer = start(cores, 0, &arguments, Stdio::inherit());
-    let ended = writer.wait().expect("it was started");
-    assert!(ended.success(), "the writer has failed");
+    let ended = writer.wait().expect("failed to wait for the child process");
+    assert!(ended.success(), "the writer failed");
 }
 
 fn start(cores: Cores, core: usize, arguments: &[&str], output: Stdio) -> Child {
-    let this = std::env::current_exe().expect("a process knows its program");
+    let this = std::env::current_exe().expect("failed to locate this binary");
     let mut command = cores.command(core, &this);
     let started = command.args(arguments).stdout(output).spawn();
-    started.expect("this program, and taskset for a core each, can be started")
+    started.expect("failed to start this binary or taskset")
 }
 
-/// The most memory that this process has had, in MiB.
+/// Returns the peak resident memory of this process, in MiB.
 fn peak_memory() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find(|line| line.starts_with("VmHWM:"));
@@ -97,10 +99,10 @@ fn peak_memory() -> u64 {
         / 1_024
 }
 
-/// How fast inserts went.
+/// The throughput and cost of inserts.
 struct Rate {
     per_second: f64,
-    /// What each has cost this process, in us of its processor's time.
+    /// The CPU time of this process per insert, in microseconds.
     cost: f64,
 }
 
@@ -111,7 +113,7 @@ impl fmt::Display for Rate {
     }
 }
 
-/// Writes as fast as it can until `is_over`.
+/// Writes at the maximum rate until `is_over` returns `true`.
 async fn write_until(writer: &MapWriter<u64, u64>, mut is_over: impl FnMut() -> bool) -> Rate {
     let (start, since) = (Instant::now(), cpu_time());
     let (mut next, mut written) = (0, 0_u64);
@@ -119,12 +121,12 @@ async fn write_until(writer: &MapWriter<u64, u64>, mut is_over: impl FnMut() -> 
     loop {
         let goes_on = !is_over();
         while goes_on && calls.len() < IN_FLIGHT {
-            // Anywhere in the map, each time elsewhere.
+            // Scatter the keys across the map.
             next = (next + 7_919) % ENTRIES;
             calls.push(writer.insert(next, next));
         }
         match calls.next().await {
-            Some(result) => drop(result.expect("a majority is up")),
+            Some(result) => drop(result.expect("a quorum should be available")),
             None => break,
         }
         written += 1;
@@ -144,24 +146,24 @@ async fn write_for(writer: &MapWriter<u64, u64>, span: Duration) -> Rate {
 async fn fill(writer: &MapWriter<u64, u64>, entries: u64) {
     for first in (0..entries).step_by(EXTENDED as usize) {
         let all = (first..first + EXTENDED).map(|number| (number, number));
-        writer.extend(all).await.expect("a majority is up");
+        writer.extend(all).await.expect("a quorum should be available");
     }
 }
 
-/// The role of the writer.
+/// Runs the writer process.
 async fn write(cores: Cores) {
     let network = node(None).await;
     let writer = Numbers::builder(&network, ID).online_writer().await;
-    let writer = writer.expect("alone it is a majority");
+    let writer = writer.expect("a sole writer should have a quorum");
     fill(&writer, ENTRIES).await;
     let (alone, memory_before) = (write_for(&writer, SPAN * 2).await, peak_memory());
     let address = network.local().addr().to_string();
     let mut reader = start(cores, 1, &[READER, &address], Stdio::piped());
-    let output = reader.stdout.take().expect("it is piped");
+    let output = reader.stdout.take().expect("the output should be piped");
     let (tell, mut told) = oneshot::channel();
     let reading = tokio::task::spawn_blocking(move || {
         let level = BufReader::new(output).lines().next();
-        // Nobody waits any more only where the writer has failed.
+        // The receiver is dropped only if the writer has failed.
         let _ = tell.send(());
         level.and_then(Result::ok).unwrap_or_default()
     });
@@ -171,7 +173,7 @@ async fn write(cores: Cores) {
         is_level
     })
     .await;
-    let level = reading.await.expect("no panic");
+    let level = reading.await.expect("the task panicked");
     let followed = write_for(&writer, SPAN * 2).await;
     let on = match cores {
         Cores::Shared => "all cores shared",
@@ -179,54 +181,53 @@ async fn write(cores: Cores) {
     };
     println!("  join, {on}: {level}");
     println!(
-        "  join, {on}: the writer alone: {alone}; while a reader joins: {during}, {:.0} %; while it follows: {followed}; peak memory \
-         of the writer: {memory_before} MiB before, {} MiB after",
+        "  join, {on}: writer alone: {alone}; during catch-up: {during}, {:.0} %; after catch-up: {followed}; writer's peak memory: {memory_before} MiB before, {} MiB after",
         during.per_second / alone.per_second * 100.0,
         peak_memory()
     );
     network.shutdown().await;
-    assert!(reader.wait().expect("it was started").success());
+    assert!(reader.wait().expect("failed to wait for the child process").success());
 }
 
-/// The role of the late reader, which tells the writer by a line when it has all.
+/// Runs the reader process, which prints a line for the writer once it has caught up.
 async fn read(writer: PeerAddr) {
     let network = node_at(Some(writer)).await;
     let (start, since) = (Instant::now(), cpu_time());
     let reader = Numbers::builder(&network, ID).online_reader().await;
-    let reader = reader.expect("the writer is up");
+    let reader = reader.expect("the writer should be available");
     let (took, cost) = (start.elapsed(), cpu_time() - since);
     assert_eq!(reader.len() as u64, ENTRIES);
     println!(
-        "the reader has {ENTRIES} entries and is level after {took:.2?}, at {cost:.2?} of its processor's time and a peak memory \
-         of {} MiB",
+        "the reader caught up with {ENTRIES} entries in {took:.2?}, using {cost:.2?} of CPU time \
+         and a peak of {} MiB",
         peak_memory()
     );
-    std::io::stdout().flush().expect("the writer reads it");
-    // Until the writer has gone.
-    reader.when().offline().await.expect("still running");
+    std::io::stdout().flush().expect("failed to flush stdout");
+    // Wait until the writer has shut down.
+    reader.when().offline().await.expect("the node should be running");
     network.shutdown().await;
 }
 
-/// One writer and sixteen readers, all in one process.
+/// Measures one writer with sixteen readers, all in one process.
 pub(crate) async fn crowd() {
     let writing = node(None).await;
     let writer = Numbers::builder(&writing, ID).online_writer().await;
-    let writer = writer.expect("alone it is a majority");
+    let writer = writer.expect("a sole writer should have a quorum");
     let alone = write_for(&writer, SPAN).await;
     let networks: Vec<Network> = join_all((0..READERS).map(|_| node(Some(&writing)))).await;
     let opening = networks
         .iter()
         .map(|it| Numbers::builder(it, ID).online_reader());
     let opened = join_all(opening).await.into_iter();
-    let readers: Vec<_> = opened.map(|it| it.expect("the writer is up")).collect();
+    let readers: Vec<_> = opened.map(|it| it.expect("the writer should be available")).collect();
     let mut times = Vec::with_capacity(CALLS);
     for number in 0..CALLS as u64 {
         let start = Instant::now();
         let written = writer.insert(number, number).await;
-        let version = written.expect("a majority is up").version;
+        let version = written.expect("a quorum should be available").version;
         futures_util::future::try_join_all(readers.iter().map(|it| it.when().reaches(version)))
             .await
-            .expect("still running");
+            .expect("the node should be running");
         times.push(start.elapsed());
     }
     times.sort_unstable();
@@ -234,15 +235,15 @@ pub(crate) async fn crowd() {
     let start = Instant::now();
     let rate = write_for(&writer, SPAN).await;
     let written = start.elapsed();
-    let last = writer.insert(0, 0).await.expect("a majority is up").version;
+    let last = writer.insert(0, 0).await.expect("a quorum should be available").version;
     futures_util::future::try_join_all(readers.iter().map(|it| it.when().reaches(last)))
         .await
-        .expect("still running");
+        .expect("the node should be running");
     println!(
-        "  {READERS} readers in one process: insert until all have it: p50 {p50:.0?}  p99 {p99:.0?}"
+        "  {READERS} readers in one process: insert visible on all: p50 {p50:.0?}  p99 {p99:.0?}"
     );
     println!(
-        "  {READERS} readers: {rate}, all nodes together, of which all had the last {:.2?} after it was written; without readers: {alone}",
+        "  {READERS} readers: {rate} across all nodes, final replication lag {:.2?}; without readers: {alone}",
         start.elapsed() - written
     );
     for network in networks.iter().chain([&writing]) {

@@ -1,6 +1,10 @@
-//! What a replicated map costs: one writer or three, and a reader, over QUIC on loopback in one process, in memory, beside a
-//! round trip of bare quinn on the same runtime in the same run.
-//! `cargo bench -p smalti --bench collections [-- rate|visible|late|get|join|crowd|all] [--rounds N]`
+//! Benchmarks an in-memory replicated map with one or three writers and a reader.
+//!
+//! The nodes run in one process and use QUIC on loopback. The baseline is the RTT of raw quinn on
+//! the same runtime in the same run.
+//!
+//! `cargo bench -p smalti --bench collections [-- rate|visible|late|get|join|crowd|all] [--rounds
+//! N]`
 
 #[path = "../common/mod.rs"]
 mod common;
@@ -22,19 +26,19 @@ use self::common::{
 use self::join::Cores;
 
 const ID: StoreId = unique_id!("map of the benchmark");
-/// Where one node has acknowledged a write, and where a majority of three must have.
+/// The writer counts to measure. One writer commits alone, and three need a quorum.
 const WRITERS: [usize; 2] = [1, 3];
-/// How long each rate is measured.
+/// The duration of each throughput measurement.
 const SPAN: Duration = Duration::from_secs(2);
-/// Entries of one `extend`.
+/// The number of entries per `extend`.
 const EXTENDED: u64 = 1_000;
-/// What a reader that comes late has to get.
+/// The number of entries that a late reader must catch up with.
 const ENTRIES: u64 = 100_000;
 
 type Numbers = Map<u64, u64>;
 
 fn main() {
-    // Cargo adds an argument of its own.
+    // Cargo adds `--bench`.
     let arguments: Vec<_> = std::env::args()
         .skip(1)
         .filter(|it| it != "--bench")
@@ -55,7 +59,7 @@ fn main() {
         }
         if wants("visible") || wants("rate") || wants("get") {
             for writers in WRITERS {
-                println!("  {writers} of the nodes write:");
+                println!("  writers: {writers}");
                 runtime(2).block_on(shared(writers, &wants));
             }
         }
@@ -65,7 +69,7 @@ fn main() {
     }
 }
 
-/// What is measured of one cluster after the other.
+/// Runs the selected benchmarks that share one cluster.
 async fn shared(writers: usize, wants: &impl Fn(&str) -> bool) {
     let cluster = Cluster::start(writers).await;
     if wants("visible") {
@@ -93,7 +97,7 @@ async fn node_at(bootstrap: Option<PeerAddr>) -> Network {
         .no_auto_bootstrap()
         .with_addresses([loopback()]);
     let network = builder.with_discovery(config).build().await;
-    network.expect("a node starts on loopback")
+    network.expect("failed to start a node on loopback")
 }
 
 struct Cluster {
@@ -110,15 +114,15 @@ impl Cluster {
         for _ in 0..=count {
             networks.push(node(networks.first()).await);
         }
-        let (reading, writing) = networks.split_last().expect("there are some");
+        let (reading, writing) = networks.split_last().expect("the list should not be empty");
         let opening = writing
             .iter()
             .map(|node| Numbers::builder(node, ID).online_writer());
         let writers = join_all(opening).await.into_iter();
-        let mut writers: Vec<_> = writers.map(|it| it.expect("a majority is up")).collect();
+        let mut writers: Vec<_> = writers.map(|it| it.expect("a quorum should be available")).collect();
         let reader = Numbers::builder(reading, ID).online_reader().await;
-        let reader = reader.expect("a majority is up");
-        // All vote before anything is measured.
+        let reader = reader.expect("a quorum should be available");
+        // Wait until all writers are voters.
         while writers[0].status().voters.len() < count {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -138,35 +142,35 @@ impl Cluster {
     }
 }
 
-/// The time from the call of an insert at the leader until a reader has it.
+/// Measures the latency from an insert at the leader until the entry is visible on a reader.
 async fn visible(cluster: &Cluster) {
     let raw = raw_round_trip().await;
     let mut times = Vec::with_capacity(CALLS);
     for number in 0..CALLS as u64 {
         let start = Instant::now();
         let written = cluster.writer.insert(number, number).await;
-        let written = written.expect("a majority is up");
+        let written = written.expect("a quorum should be available");
         cluster
             .reader
             .when()
             .reaches(written.version)
             .await
-            .expect("still running");
+            .expect("the node should be running");
         assert_eq!(cluster.reader.get(&number), Some(number));
         times.push(start.elapsed());
     }
     let (p50, p99) = percentiles(times);
     println!(
-        "  bare quinn round trip, 64 B: p50 {:.1} us  p99 {:.1} us",
+        "  raw quinn round trip, 64 B: p50 {:.1} us  p99 {:.1} us",
         raw.0, raw.1
     );
     println!(
-        "  insert until a reader has it: p50 {p50:.1} us  p99 {p99:.1} us, {:.2} raw round trips",
+        "  insert visible on a reader: p50 {p50:.1} us  p99 {p99:.1} us, {:.2} raw round trips",
         p50 / raw.0
     );
 }
 
-/// How many entries a second are written, and seen by the reader.
+/// Measures how many entries per second are written and replicated to the reader.
 async fn rates(cluster: &Cluster) {
     for (in_flight, entries) in [(1, 1), (256, 1), (4, EXTENDED)] {
         let (start, since) = (Instant::now(), cpu_time());
@@ -190,7 +194,7 @@ async fn rates(cluster: &Cluster) {
             let Some(version) = calls.next().await else {
                 break;
             };
-            last = Some(version.expect("a majority is up"));
+            last = Some(version.expect("a quorum should be available"));
             written += entries;
         }
         cluster
@@ -198,7 +202,7 @@ async fn rates(cluster: &Cluster) {
             .when()
             .reaches(last.expect("something was written"))
             .await
-            .expect("still running");
+            .expect("the node should be running");
         let rate = written as f64 / start.elapsed().as_secs_f64();
         let cost = (cpu_time() - since).as_secs_f64() * 1e6 / written as f64;
         let what = if entries == 1 {
@@ -207,12 +211,12 @@ async fn rates(cluster: &Cluster) {
             "extend of 1,000"
         };
         println!(
-            "  {what}, {in_flight} in flight: {rate:.0} entries/s until the reader has them, at {cost:.1} us on all nodes together"
+            "  {what}, {in_flight} in flight: {rate:.0} entries/s replicated to the reader, {cost:.1} us of CPU time each across all nodes"
         );
     }
 }
 
-/// How often a key is read on the reader's node while writes go on.
+/// Measures the throughput of local reads on the reader during concurrent writes.
 async fn gets(cluster: &Cluster) {
     let stop = Arc::new(AtomicBool::new(false));
     let (writer, stopped) = (cluster.writer.clone(), stop.clone());
@@ -235,23 +239,23 @@ async fn gets(cluster: &Cluster) {
         }
         read as f64 / start.elapsed().as_secs_f64()
     });
-    let rate = reading.await.expect("no panic");
+    let rate = reading.await.expect("the task panicked");
     stop.store(true, Ordering::Relaxed);
-    let written = writing.await.expect("no panic") as f64 / SPAN.as_secs_f64();
-    println!("  get: {rate:.0}/s in one thread, while {written:.0} inserts/s go on");
+    let written = writing.await.expect("the task panicked") as f64 / SPAN.as_secs_f64();
+    println!("  get: {rate:.0}/s in one thread, during {written:.0} inserts/s");
 }
 
-/// How long a reader takes that comes when the map of three writers is full.
+/// Measures how long a new reader takes to catch up with a full map that has three writers.
 async fn late_reader() {
     let cluster = Cluster::start(3).await;
     for first in (0..ENTRIES).step_by(EXTENDED as usize) {
         let all = (first..first + EXTENDED).map(|number| (number, number));
-        cluster.writer.extend(all).await.expect("a majority is up");
+        cluster.writer.extend(all).await.expect("a quorum should be available");
     }
     let late = node(cluster.networks.first()).await;
     let start = Instant::now();
     let reader = Numbers::builder(&late, ID).online_reader().await;
-    let reader = reader.expect("a majority is up");
+    let reader = reader.expect("a quorum should be available");
     let took = start.elapsed();
     assert_eq!(reader.len() as u64, ENTRIES);
     println!("  late reader: {ENTRIES} entries after {took:.2?}");

@@ -1,4 +1,4 @@
-//! A connection of bare quinn on loopback, as Smalti sets it up.
+//! A raw quinn connection on loopback, with Smalti's transport settings.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -13,8 +13,8 @@ const PROTOCOL: Alpn = Alpn::new("/bench/1");
 
 /// Two endpoints, and a connection between them.
 pub(crate) struct Connected {
-    pub(crate) here: quinn::Connection,
-    pub(crate) there: quinn::Connection,
+    pub(crate) dialer: quinn::Connection,
+    pub(crate) acceptor: quinn::Connection,
     _endpoints: [Arc<QuicEndpoint>; 2],
 }
 
@@ -26,7 +26,7 @@ fn bind(name: &str) -> (SecretKey, Arc<QuicEndpoint>) {
         protocols: vec![PROTOCOL],
     };
     let endpoint = QuicRuntime::new().bind_quic(config);
-    (secret_key, endpoint.expect("loopback has a free port"))
+    (secret_key, endpoint.expect("failed to bind on loopback"))
 }
 
 impl Connected {
@@ -37,11 +37,11 @@ impl Connected {
             quinn.accept().await.expect("open").await.expect("dialled")
         };
         let connecting = a.connect_quinn(key.peer_id(), b.addresses()[0], PROTOCOL);
-        let connecting = async { connecting.expect("address").await.expect("it answers") };
-        let (here, there) = futures_util::future::join(connecting, accepting).await;
+        let connecting = async { connecting.expect("address").await.expect("the peer should respond") };
+        let (dialer, acceptor) = futures_util::future::join(connecting, accepting).await;
         Self {
-            here,
-            there,
+            dialer,
+            acceptor,
             _endpoints: [a, b],
         }
     }

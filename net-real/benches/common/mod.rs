@@ -1,18 +1,17 @@
-//! What the benchmarks of groups and collections have in common: a round trip of bare quinn, which what Smalti adds is
-//! measured against, and the time of the processor.
+//! Helpers for the group and collection benchmarks: a raw quinn RTT baseline and CPU time.
 
 mod connected;
-mod processor;
+mod cpu;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use connected::Connected;
-pub(crate) use processor::cpu_time;
+pub(crate) use cpu::cpu_time;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
-/// Calls of which a median is made.
+/// The number of samples per latency measurement.
 pub(crate) const CALLS: usize = 2_000;
 
 pub(crate) fn runtime(threads: usize) -> Runtime {
@@ -20,16 +19,16 @@ pub(crate) fn runtime(threads: usize) -> Runtime {
         .worker_threads(threads)
         .enable_all()
         .build()
-        .expect("tokio starts")
+        .expect("failed to start tokio")
 }
 
-/// What is to be measured, by default "all", and how often: what the arguments of a benchmark say.
+/// Parses the benchmark's arguments into a mode (default `all`) and a number of rounds.
 pub(crate) fn mode_and_rounds(mut arguments: impl Iterator<Item = String>) -> (String, usize) {
     let (mut mode, mut rounds) = ("all".to_owned(), 3);
     while let Some(argument) = arguments.next() {
         if argument == "--rounds" {
             let count = arguments.next().and_then(|it| it.parse().ok());
-            rounds = count.expect("--rounds takes a number");
+            rounds = count.expect("--rounds requires a number");
         } else {
             mode = argument;
         }
@@ -41,7 +40,7 @@ pub(crate) fn loopback() -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, 0))
 }
 
-/// One end of a stream of bare quinn whose other end answers each frame of 64 bytes by the same.
+/// The client of a raw quinn stream whose server echoes 64-byte frames.
 pub(crate) struct Echo {
     send: quinn::SendStream,
     recv: quinn::RecvStream,
@@ -50,22 +49,22 @@ pub(crate) struct Echo {
 }
 
 impl Echo {
-    /// Starts both ends. The other one waits for `before` each time before it answers.
+    /// Starts both ends. The server awaits `before` ahead of each response.
     pub(crate) async fn start<F>(before: impl Fn() -> F + Send + 'static) -> Self
     where
         F: Future<Output = ()> + Send,
     {
         let connected = Connected::new().await;
-        let there = connected.there.clone();
+        let acceptor = connected.acceptor.clone();
         let answering = tokio::spawn(async move {
-            let (mut send, mut recv) = there.accept_bi().await.expect("open");
+            let (mut send, mut recv) = acceptor.accept_bi().await.expect("open");
             let mut frame = [0; 64];
             while recv.read_exact(&mut frame).await.is_ok() {
                 before().await;
                 send.write_all(&frame).await.expect("open");
             }
         });
-        let (send, recv) = connected.here.open_bi().await.expect("open");
+        let (send, recv) = connected.dialer.open_bi().await.expect("open");
         Self {
             send,
             recv,
@@ -74,7 +73,7 @@ impl Echo {
         }
     }
 
-    /// Sends a frame, and waits for the answer.
+    /// Sends a frame and waits for the response.
     pub(crate) async fn call(&mut self) {
         let mut frame = [7; 64];
         self.send.write_all(&frame).await.expect("open");
@@ -83,11 +82,11 @@ impl Echo {
 
     pub(crate) async fn end(mut self) {
         self.send.finish().expect("open");
-        self.answering.await.expect("no panic");
+        self.answering.await.expect("the task panicked");
     }
 }
 
-/// A frame of 64 bytes there and back over one stream of bare quinn: median and 99th percentile, in us.
+/// Returns the p50 and p99 RTT of a 64-byte frame on a raw quinn stream, in microseconds.
 pub(crate) async fn raw_round_trip() -> (f64, f64) {
     let mut echo = Echo::start(|| std::future::ready(())).await;
     let mut times = Vec::with_capacity(CALLS);
@@ -100,7 +99,7 @@ pub(crate) async fn raw_round_trip() -> (f64, f64) {
     percentiles(times)
 }
 
-/// The median and the 99th percentile, in us.
+/// Returns the p50 and p99 of `times`, in microseconds.
 pub(crate) fn percentiles(mut times: Vec<Duration>) -> (f64, f64) {
     times.sort_unstable();
     let micros = |at: usize| times[at].as_secs_f64() * 1e6;

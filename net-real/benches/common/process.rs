@@ -1,6 +1,6 @@
-//! What the kernel says of this process.
+//! Memory usage of this process.
 
-/// Resident memory in KiB; not a number where the kernel does not say.
+/// Returns the resident memory in KiB, or NaN if the kernel does not report it.
 pub(crate) fn resident() -> f64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));

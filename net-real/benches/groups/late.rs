@@ -1,4 +1,4 @@
-//! How members that join a million commands late catch up while writing goes on.
+//! Measures how members that are a million commands behind catch up during concurrent writes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,10 +12,10 @@ use super::common::runtime;
 use super::{Add, Counter, NODES, SPAN, Scratch, node};
 
 const COMMANDS: u64 = 1_000_000;
-/// Members that join, one after the other. Each leaves before the next one comes.
+/// The number of late members. Each member leaves before the next one joins.
 const LATE: usize = 20;
 
-/// The time that each late member takes, from the start of its node until it has all that was committed before.
+/// Returns each late member's time from node start until it reaches the prior commit index.
 pub(crate) fn members() -> Vec<Duration> {
     let scratch = Scratch::new();
     runtime(2).block_on(async {
@@ -24,12 +24,12 @@ pub(crate) fn members() -> Vec<Duration> {
             let first = members.first().map(|(network, _)| network);
             members.push(member(first, &scratch, number).await);
         }
-        members[0].1.when().online().await.expect("still running");
+        members[0].1.when().online().await.expect("the node should be running");
         let leader = members.iter().find(|(_, group)| group.is_leader());
         let leader = leader.map_or(&members[0].1, |(_, group)| group);
         while leader.status().commands < COMMANDS {
             for call in join_all((0..256).map(|_| leader.feed(Add(1)))).await {
-                call.expect("it runs").await.expect("a majority is up");
+                call.expect("the group should be running").await.expect("a quorum should be available");
             }
         }
         let (mut before, mut meanwhile) = (Commits::default(), Commits::default());
@@ -44,12 +44,12 @@ pub(crate) fn members() -> Vec<Duration> {
                     .committed()
                     .reaches(committed)
                     .await
-                    .expect("still running");
+                    .expect("the node should be running");
                 times.push(start.elapsed());
                 (network, group)
             };
             let (network, group) = meanwhile.during(leader, catches_up).await;
-            group.leave().await.expect("the other voters remain");
+            group.leave().await.expect("failed to leave the group");
             network.shutdown().await;
         }
         println!(" late, {COMMANDS} commands behind: caught up after {times:.0?}");
@@ -66,7 +66,7 @@ async fn member(
     scratch: &Scratch,
     number: usize,
 ) -> (Network, Group<Counter>) {
-    // All of it comes from the log.
+    // Force catch-up from the log instead of from a snapshot.
     let config = ConsensusConfig::default()
         .with_log_window(2 * COMMANDS)
         .with_snapshot_interval(4 * COMMANDS)
@@ -79,16 +79,16 @@ async fn member(
         .with_state_machine(Counter::default())
         .with_storage(Storage::Durable)
         .with_consensus_config(config);
-    let group = group.join().await.expect("the group can be joined");
+    let group = group.join().await.expect("failed to join the group");
     (network, group)
 }
 
-/// How long each commit took.
+/// Commit latencies.
 #[derive(Default)]
 struct Commits(Vec<Duration>);
 
 impl Commits {
-    /// Executes one command after the other until `work` is done.
+    /// Executes commands sequentially until `work` completes.
     async fn during<T>(&mut self, leader: &Group<Counter>, work: impl Future<Output = T>) -> T {
         let is_done = Arc::new(AtomicBool::new(false));
         let (leader, is_over) = (leader.clone(), is_done.clone());
@@ -96,14 +96,14 @@ impl Commits {
             let mut times = Vec::new();
             while !is_over.load(Ordering::Relaxed) {
                 let start = Instant::now();
-                leader.execute(Add(1)).await.expect("a majority is up");
+                leader.execute(Add(1)).await.expect("a quorum should be available");
                 times.push(start.elapsed());
             }
             times
         });
         let result = work.await;
         is_done.store(true, Ordering::Relaxed);
-        self.0.extend(writing.await.expect("no panic"));
+        self.0.extend(writing.await.expect("the task panicked"));
         result
     }
 }

@@ -1,14 +1,18 @@
-//! What agreement costs: three nodes over QUIC on loopback in one process, with a counter, in memory and on redb,
-//! beside a round trip of bare quinn on the same runtime in the same run. What a commit costs is that of all three nodes
-//! and of the caller together.
-//! `cargo bench -p smalti --bench groups [-- latency|throughput|bulk|failover|late|many|all] [--rounds N]`
+//! Benchmarks a Raft group that replicates a counter, in memory and on redb.
 //!
-//! `-- steady --rounds N` counts for N times ten minutes how often the leader changes though it lives: run it while other programs keep all cores busy.
+//! Three nodes run in one process and use QUIC on loopback. The baseline is the RTT of raw quinn on
+//! the same runtime in the same run. The cost of a commit includes all three nodes and the caller.
+//!
+//! `cargo bench -p smalti --bench groups [-- latency|throughput|bulk|failover|late|many|all]
+//! [--rounds N]`
+//!
+//! `-- steady --rounds N` counts spurious leader changes for N periods of ten minutes. Run it while
+//! other processes keep all cores busy.
 
-mod bare;
+mod baseline;
 #[path = "../common/mod.rs"]
 mod common;
-mod counted;
+mod counters;
 mod late;
 #[path = "../common/process.rs"]
 mod process;
@@ -26,13 +30,13 @@ use smalti::groups::{
 use smalti::{Consistency::Strong, Network, UniqueId, discovery, unique_id};
 use tokio::runtime::Runtime;
 
-use self::bare::{Quorum, ScratchFile};
+use self::baseline::{Quorum, ScratchFile};
 use self::common::{CALLS, loopback, mode_and_rounds, percentiles, raw_round_trip, runtime};
-use self::counted::{Cost, Counted, Syncs};
+use self::counters::{Cost, Counted, Syncs};
 use self::process::resident;
 
 const NODES: usize = 3;
-/// How long each rate is measured.
+/// The duration of each throughput measurement.
 const SPAN: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
@@ -67,7 +71,7 @@ impl StateMachine for Counter {
 }
 
 fn main() {
-    // Cargo adds an argument of its own.
+    // Cargo adds `--bench`.
     let (mode, rounds) = mode_and_rounds(std::env::args().skip(1).filter(|it| it != "--bench"));
     let wants = |what: &str| mode == what || mode == "all";
     if mode == "steady" {
@@ -81,7 +85,7 @@ fn main() {
             runtime.block_on(async {
                 let cluster = Cluster::start(storage).await;
                 println!(
-                    " {storage:?}: {NODES} nodes joined and led in {:.2?}",
+                    " {storage:?}: {NODES} nodes joined and elected a leader in {:.2?}",
                     cluster.joined_in
                 );
                 if wants("latency") {
@@ -119,7 +123,7 @@ fn main() {
     }
 }
 
-/// Directories of the nodes' stores, removed at the end.
+/// The parent of the nodes' data directories, which is removed when dropped.
 struct Scratch(PathBuf);
 
 impl Scratch {
@@ -131,13 +135,13 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // It is not there where nothing was durable.
+        // The directory does not exist if all storage was in memory.
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
 struct Cluster {
-    /// The leader first.
+    /// The members, with the leader first.
     members: Vec<(Network, Group<Counter>)>,
     joined_in: Duration,
     storage: Storage,
@@ -149,7 +153,7 @@ async fn node(bootstrap: Option<&Network>, directory: Option<PathBuf>) -> Networ
     node_with(bootstrap, directory, &Arc::default()).await
 }
 
-/// A node whose store counts among `syncs`.
+/// Starts a node whose store records its syncs in `syncs`.
 async fn node_with(
     bootstrap: Option<&Network>,
     directory: Option<PathBuf>,
@@ -167,14 +171,14 @@ async fn node_with(
     }
     let builder = builder.with_discovery(config);
     let network = builder.build_on(Counted::new(syncs.clone())).await;
-    network.expect("a node starts on loopback")
+    network.expect("failed to start a node on loopback")
 }
 
 async fn join(network: &Network, storage: Storage) -> Group<Counter> {
     let builder = network.groups().with_key(GroupKey::from_bytes([3; 32]));
     let builder = builder.with_state_machine(Counter::default());
     let group = builder.with_storage(storage).join().await;
-    group.expect("the group can be joined")
+    group.expect("failed to join the group")
 }
 
 impl Cluster {
@@ -189,16 +193,16 @@ impl Cluster {
         let started = Instant::now();
         let groups = join_all(networks.iter().map(|network| join(network, storage))).await;
         for group in &groups {
-            group.when().online().await.expect("still running");
+            group.when().online().await.expect("the node should be running");
         }
         let joined_in = started.elapsed();
-        // All vote before anything is measured.
+        // Wait until all members are voters.
         loop {
             let voters = groups[0].status().voters.len();
             if voters == NODES {
                 break;
             }
-            groups[0].when().committed().await.expect("still running");
+            groups[0].when().committed().await.expect("the node should be running");
         }
         let mut members: Vec<_> = networks.into_iter().zip(groups).collect();
         members.sort_by_key(|(_, group)| !group.is_leader());
@@ -219,7 +223,8 @@ impl Cluster {
         &self.members[1].1
     }
 
-    /// What `count` commits have cost `since`, and how many of them a member has made durable at a time.
+    /// Formats the cost of `count` commits since the given sample, and the commits per sync on each
+    /// member.
     fn cost(&self, count: u64, (cost, (syncs, took)): (Cost, (u64, Duration))) -> String {
         let each = cost.of_each(count);
         if self.storage == Storage::InMemory {
@@ -242,7 +247,7 @@ impl Cluster {
     }
 }
 
-/// Median and 99th percentile of the times that `call` takes, one after the other.
+/// Runs `call` sequentially and returns its p50 and p99 latency.
 async fn times<F: Future<Output = ()>>(mut call: impl FnMut() -> F) -> (f64, f64) {
     let mut times = Vec::with_capacity(CALLS);
     for _ in 0..CALLS {
@@ -253,9 +258,10 @@ async fn times<F: Future<Output = ()>>(mut call: impl FnMut() -> F) -> (f64, f64
     percentiles(times)
 }
 
-/// Durable commits beside the least that they can take. The two take turns, so that both meet the disk and the machine in the same state.
+/// Compares durable commits with their lower bound. The measurements alternate, so that both see
+/// the same disk and machine conditions.
 async fn above_the_floor(leader: &Group<Counter>) {
-    // Few and long: the first calls of a turn are slower.
+    // Use a few long turns, because the first calls of a turn are slower.
     const TURNS: usize = 8;
     let mut quorum = Quorum::start(NODES);
     let (mut floor, mut ours) = (Vec::new(), Vec::new());
@@ -267,15 +273,15 @@ async fn above_the_floor(leader: &Group<Counter>) {
         }
         for _ in 0..CALLS / TURNS {
             let start = Instant::now();
-            leader.execute(Add(1)).await.expect("a majority is up");
+            leader.execute(Add(1)).await.expect("a quorum should be available");
             ours.push(start.elapsed());
         }
     }
     quorum.end().await;
     let (floor, ours) = (percentiles(floor), percentiles(ours));
     for (name, (p50, p99)) in [
-        ("a majority of bare quinn and files", floor),
-        ("execute, in turns with that", ours),
+        ("baseline: raw quinn and files", floor),
+        ("execute, alternating with baseline", ours),
     ] {
         println!("  {name:<34} p50 {p50:>7.1} us  p99 {p99:>7.1} us");
     }
@@ -287,11 +293,11 @@ async fn latency(cluster: &Cluster) {
     let fsync = (cluster.storage == Storage::Durable).then(|| fsync(1));
     if let Some(one) = fsync {
         println!("  {:<34} p50 {one:>7.1} us", "fdatasync of 4 KiB");
-        // The members share a disk and its host's processor.
+        // The members share one disk and the CPU of its host.
         let each = self::fsync(NODES);
         println!(
             "  {:<34} p50 {each:>7.1} us",
-            "as many at once as there are nodes"
+            "concurrently, one per node"
         );
         above_the_floor(leader).await;
     }
@@ -309,14 +315,14 @@ async fn latency(cluster: &Cluster) {
     };
     println!(
         "  {:<34} p50 {:>7.1} us  p99 {:>7.1} us",
-        "bare quinn round trip, 64 B", raw.0, raw.1
+        "raw quinn round trip, 64 B", raw.0, raw.1
     );
     let execute = |group: &Group<Counter>| {
         let group = group.clone();
         move || {
             let group = group.clone();
             async move {
-                group.execute(Add(1)).await.expect("a majority is up");
+                group.execute(Add(1)).await.expect("a quorum should be available");
             }
         }
     };
@@ -325,7 +331,7 @@ async fn latency(cluster: &Cluster) {
         move || {
             let group = group.clone();
             async move {
-                group.query((), Strong).await.expect("a majority is up");
+                group.query((), Strong).await.expect("a quorum should be available");
             }
         }
     };
@@ -357,14 +363,14 @@ async fn latency(cluster: &Cluster) {
     );
     let since = cluster.since();
     let everywhere = times(|| async {
-        let executed = leader.execute(Add(1)).await.expect("a majority is up");
+        let executed = leader.execute(Add(1)).await.expect("a quorum should be available");
         for (_, group) in &cluster.members {
             group
                 .when()
                 .committed()
                 .reaches(executed.version.index)
                 .await
-                .expect("still running");
+                .expect("the node should be running");
         }
     });
     report("applied on every member", since, everywhere.await);
@@ -378,14 +384,14 @@ async fn throughput(cluster: &Cluster) {
         let mut calls = FuturesUnordered::new();
         while start.elapsed() < SPAN {
             while calls.len() < in_flight {
-                calls.push(leader.feed(Add(1)).await.expect("it runs"));
+                calls.push(leader.feed(Add(1)).await.expect("the group should be running"));
             }
-            let executed = calls.next().await.expect("some are in flight");
-            executed.expect("a majority is up");
+            let executed = calls.next().await.expect("calls should be in flight");
+            executed.expect("a quorum should be available");
             done += 1;
         }
         while let Some(executed) = calls.next().await {
-            executed.expect("a majority is up");
+            executed.expect("a quorum should be available");
             done += 1;
         }
         let rate = done as f64 / start.elapsed().as_secs_f64();
@@ -398,7 +404,7 @@ async fn throughput(cluster: &Cluster) {
     }
 }
 
-/// How many commands are executed in a second where a thousand are handed over at a time.
+/// Measures command throughput with batches of a thousand commands.
 async fn bulk(cluster: &Cluster) {
     const COUNT: usize = 1_000;
     let leader = cluster.leader();
@@ -409,7 +415,7 @@ async fn bulk(cluster: &Cluster) {
             while calls.len() < in_flight {
                 calls.push(leader.feed_many((0..COUNT).map(|_| Add(1))).await);
             }
-            let executed = calls.next().await.expect("some are in flight");
+            let executed = calls.next().await.expect("calls should be in flight");
             done += executed.into_iter().filter(Result::is_ok).count() as u64;
         }
         let rate = done as f64 / start.elapsed().as_secs_f64();
@@ -418,28 +424,28 @@ async fn bulk(cluster: &Cluster) {
     }
 }
 
-/// How long nothing is committed when the leader leaves in good order.
+/// Measures the unavailability after a graceful shutdown of the leader.
 async fn leader_leaves(mut cluster: Cluster) {
     let (network, group) = cluster.members.remove(0);
     let survivor = cluster.members[0].1.clone();
     drop(group);
     let start = Instant::now();
     let leaving = tokio::spawn(async move { network.shutdown().await });
-    // The leader is still there for as long as it says.
+    // Wait for the leader change, unless it has already happened.
     let old = survivor.leader();
     let changed = survivor.when().leader_changed();
     if old == survivor.leader() {
-        changed.await.expect("still running");
+        changed.await.expect("the node should be running");
     }
-    survivor.execute(Add(1)).await.expect("a majority is up");
+    survivor.execute(Add(1)).await.expect("a quorum should be available");
     println!("  leader leaves: next commit after {:.1?}", start.elapsed());
-    leaving.await.expect("no panic");
+    leaving.await.expect("the task panicked");
     for (network, _) in &cluster.members {
         network.shutdown().await;
     }
 }
 
-/// Three nodes that share no threads, all of them voters of a group that has a leader.
+/// Starts three voters on separate runtimes, and waits until the group has a leader.
 fn apart() -> Vec<(Runtime, Network, Group<Counter>)> {
     let mut members: Vec<(Runtime, Network, Group<Counter>)> = Vec::new();
     for _ in 0..NODES {
@@ -455,15 +461,15 @@ fn apart() -> Vec<(Runtime, Network, Group<Counter>)> {
     for (runtime, _, group) in &members {
         runtime.block_on(async {
             while group.status().voters.len() < NODES {
-                group.when().committed().await.expect("still running");
+                group.when().committed().await.expect("the node should be running");
             }
-            group.when().online().await.expect("still running");
+            group.when().online().await.expect("the node should be running");
         });
     }
     members
 }
 
-/// How often the leader changes though it lives, and the longest time that a commit takes meanwhile, ten a second.
+/// Counts spurious leader changes and tracks the slowest commit, at ten commits per second.
 fn steady(rounds: usize) {
     let members = apart();
     let (runtime, _, group) = &members[0];
@@ -476,12 +482,12 @@ fn steady(rounds: usize) {
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 group.execute(Add(1)).await
             });
-            executed.expect("a majority is up");
+            executed.expect("a quorum should be available");
             slowest = slowest.max(call.elapsed());
         }
         let changes = group.status().term.0 - first.0;
         println!(
-            "{} minutes: {changes} other leaders; the slowest commit took {slowest:.0?}",
+            "{} minutes: {changes} leader changes; the slowest commit took {slowest:.0?}",
             begun.elapsed().as_secs() / 60
         );
     }
@@ -490,15 +496,15 @@ fn steady(rounds: usize) {
     }
 }
 
-/// How long nothing is committed when the leader is gone without a word.
+/// Measures the unavailability after a leader crash.
 fn leader_dies() {
     let mut members = apart();
     let leads = members.iter().position(|(_, _, group)| group.is_leader());
-    let (runtime, network, group) = members.remove(leads.expect("somebody leads"));
+    let (runtime, network, group) = members.remove(leads.expect("the group should have a leader"));
     let start = Instant::now();
     runtime.shutdown_background();
     let (survivor, _, survivors) = &members[0];
-    survivor.block_on(async { survivors.execute(Add(1)).await.expect("a majority is up") });
+    survivor.block_on(async { survivors.execute(Add(1)).await.expect("a quorum should be available") });
     let took = start.elapsed();
     let timeouts = took.as_secs_f64() / ConsensusConfig::default().election_timeout.as_secs_f64();
     println!(" leader dies: next commit after {took:.2?}, {timeouts:.2} election timeouts");
@@ -508,7 +514,7 @@ fn leader_dies() {
     }
 }
 
-/// What two hundred groups between five nodes cost when nothing happens in them.
+/// Measures the cost of two hundred idle groups on five nodes.
 fn many_groups() {
     const GROUPS: u8 = 200;
     runtime(2).block_on(async {
@@ -522,26 +528,26 @@ fn many_groups() {
             for network in &networks {
                 let key = GroupKey::from_bytes([number + 1; 32]);
                 let group = network.groups().with_key(key).with_state_machine(Counter::default());
-                groups.push(group.join().await.expect("the group can be joined"));
+                groups.push(group.join().await.expect("failed to join the group"));
             }
         }
         for group in &groups {
-            group.when().online().await.expect("still running");
+            group.when().online().await.expect("the node should be running");
         }
         let online = start.elapsed();
         for group in &groups {
             while group.status().voters.len() < 5 {
-                group.when().committed().await.expect("still running");
+                group.when().committed().await.expect("the node should be running");
             }
         }
         let memberships = groups.len();
         let each = (resident() - memory) / memberships as f64;
-        // They sleep once nothing has happened for two seconds; some go on changing their voters for a moment.
+        // Groups quiesce after two idle seconds, but some are still changing their voters.
         tokio::time::sleep(Duration::from_secs(10)).await;
         let (since, span) = (Cost::so_far(), Duration::from_secs(10));
         tokio::time::sleep(span).await;
-        let processor = Cost::so_far().processor - since.processor;
-        let busy = processor.as_secs_f64() / span.as_secs_f64();
+        let cpu = Cost::so_far().cpu - since.cpu;
+        let busy = cpu.as_secs_f64() / span.as_secs_f64();
         println!(
             " many: {GROUPS} groups of 5 nodes online in {online:.2?}; idle: {:.1} % of one core for all five, {each:.0} KiB for each of {memberships} memberships",
             busy * 100.0
@@ -552,11 +558,11 @@ fn many_groups() {
     });
 }
 
-/// What making 4 KiB of a file durable takes, in us: the median, where so many do it to a file of their own at the same
-/// time.
-fn fsync(at_once: usize) -> f64 {
+/// Returns the median time to write and sync 4 KiB in microseconds, while `concurrency` threads
+/// each sync a separate file.
+fn fsync(concurrency: usize) -> f64 {
     const ROUNDS: usize = 200;
-    let together = Barrier::new(at_once);
+    let together = Barrier::new(concurrency);
     let one = |number: usize| {
         let file = ScratchFile::new(number);
         let times = (0..ROUNDS).map(|_| {
@@ -569,10 +575,10 @@ fn fsync(at_once: usize) -> f64 {
     };
     let times = std::thread::scope(|scope| {
         let one = &one;
-        let threads: Vec<_> = (0..at_once)
+        let threads: Vec<_> = (0..concurrency)
             .map(|number| scope.spawn(move || one(number)))
             .collect();
-        let times = threads.into_iter().map(|it| it.join().expect("no panic"));
+        let times = threads.into_iter().map(|it| it.join().expect("the task panicked"));
         times.flatten().collect::<Vec<_>>()
     });
     percentiles(times).0

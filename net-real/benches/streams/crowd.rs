@@ -1,4 +1,4 @@
-//! A hundred consumer nodes of one producer, of which one takes nothing: the others miss nothing.
+//! Checks that a hundred consumer nodes miss no messages while one more consumer is stalled.
 
 use std::time::{Duration, Instant};
 
@@ -31,21 +31,21 @@ pub(crate) async fn measure() {
         .subscribed()
         .minimum_of(CONSUMERS + 1)
         .await
-        .expect("still running");
+        .expect("the node should be running");
     println!(
-        "{} consumer nodes in one process: subscribed after {:.1?}, {:.1} MiB of memory each node",
+        "{} consumer nodes in one process: subscribed after {:.1?}, {:.1} MiB of memory per node",
         CONSUMERS + 1,
         started.elapsed(),
         (resident() - before) / 1_024.0 / (CONSUMERS + 2) as f64
     );
-    let _stopped = consumers.pop().expect("there are some");
+    let _stopped = consumers.pop().expect("the list should not be empty");
     let mut events = producer.events();
     let started = Instant::now();
     let mut readers = Vec::new();
     for mut consumer in consumers {
         readers.push(tokio::spawn(async move {
             for sequence in 0..MESSAGES {
-                let (message, meta) = consumer.recv_with_meta().await.expect("the node runs");
+                let (message, meta) = consumer.recv_with_meta().await.expect("the node should be running");
                 assert_eq!((message.len(), meta.sequence), (LEN, sequence));
             }
         }));
@@ -55,17 +55,18 @@ pub(crate) async fn measure() {
         producer
             .feed(message.clone())
             .await
-            .expect("it has consumers");
+            .expect("failed to send");
     }
     for reader in readers {
-        reader.await.expect("nothing is lost");
+        reader.await.expect("the consumer failed");
     }
     let elapsed = started.elapsed();
     let ends = drops(&mut events).await;
     let delivered = MESSAGES * CONSUMERS as u64;
     println!(
-        "{CONSUMERS} of them got all {MESSAGES} messages of {LEN} B in {elapsed:.1?}, {:.0}/s in all; the one that took \
-         nothing was dropped {ends} times; {:.0} MiB of memory in all",
+        "{CONSUMERS} consumers received all {MESSAGES} messages of {LEN} B in {elapsed:.1?}, \
+         {:.0}/s in total; the stalled consumer was dropped {ends} times; {:.0} MiB of memory in \
+         total",
         delivered as f64 / elapsed.as_secs_f64(),
         (resident() - before) / 1_024.0
     );
@@ -74,7 +75,8 @@ pub(crate) async fn measure() {
     }
 }
 
-/// How often a producer has dropped a consumer because it took nothing: one that takes nothing hears of nothing either.
+/// Counts how often the producer disconnected a slow consumer. The producer's events are used
+/// because a stalled consumer does not observe its disconnection.
 pub(crate) async fn drops(events: &mut streams::Events<ProducerEvent>) -> u64 {
     let mut drops = 0;
     while let Ok(Some(Ok(event))) = tokio::time::timeout(Duration::ZERO, events.recv()).await {

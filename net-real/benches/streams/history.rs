@@ -1,4 +1,4 @@
-//! What it costs to keep what is sent, and to send it to late consumers.
+//! Measures the cost of retaining messages and of replaying them to late consumers.
 
 use std::fs::File;
 use std::io::Write;
@@ -9,26 +9,26 @@ use futures_util::SinkExt;
 use smalti::Network;
 use smalti::streams::{History, Raw, Start};
 
-use super::processor::cpu_time;
+use super::cpu::cpu_time;
 use super::{loopback, node};
 
-/// Pairs of runs, one right after the other, of which the median counts.
+/// The number of back-to-back pairs of runs. The median is reported.
 const PAIRS: usize = 20;
 const KEPT: u64 = 10_000_000;
-/// What is written to disk, in bytes.
+/// The number of bytes to write to disk.
 const STORED: usize = 1 << 30;
-/// What is kept while messages are live: it is full when the measurement begins.
+/// The history limit for live messages. The history is full when the measurement begins.
 const KEPT_BYTES: u64 = 32 << 20;
 
 pub(crate) fn measure() {
-    println!("processor time of both ends for each message, without and with a history in memory");
+    println!("CPU time per message, both ends, without and with an in-memory history");
     for (len, messages) in [(64, 2_000_000), (1_024, 400_000)] {
         let mut plain = Vec::new();
         let mut keeping = Vec::new();
         let mut ratios = Vec::new();
         for pair in 0..PAIRS {
             let mut measured = [Duration::ZERO; 2];
-            // In turn, so that neither always has the warmer machine.
+            // Alternate the order, so that neither variant always runs on a warmer machine.
             for keeps in [pair % 2, 1 - pair % 2] {
                 let history = (keeps == 1).then(|| History::last(u64::MAX).max_bytes(KEPT_BYTES));
                 measured[keeps] = run(live(len, messages, history));
@@ -47,65 +47,65 @@ pub(crate) fn measure() {
             ratios[PAIRS - 1],
         );
     }
-    println!("a late consumer of {KEPT} kept messages of 64 B");
+    println!("a late consumer of {KEPT} retained messages of 64 B");
     let (kept, lived) = run(late());
     println!(
-        "live {lived:.0} ns, late {kept:.0} ns for each: ratio {:.2}",
+        "live {lived:.0} ns, late {kept:.0} ns per message: ratio {:.2}",
         kept / lived
     );
     let directory = std::env::temp_dir().join(format!("smalti-bench-{}", std::process::id()));
-    std::fs::create_dir(&directory).expect("there is room for temporary files");
-    println!("1 KiB messages to disk, beside a file written and synced 8 MiB at a time");
+    std::fs::create_dir(&directory).expect("failed to create the directory");
+    println!("1 KiB messages to disk, compared with a file written and synced 8 MiB at a time");
     let disk = sequential(&directory);
     let history = run(durable(&directory));
     println!(
         "history {history:.0} MB/s, file {disk:.0} MB/s: {:.0}%",
         100.0 * history / disk
     );
-    std::fs::remove_dir_all(&directory).expect("nobody else uses it");
+    std::fs::remove_dir_all(&directory).expect("failed to remove the directory");
 }
 
-/// How fast a file is written, in MB a second.
+/// Returns the sequential write throughput of a plain file, in MB/s.
 fn sequential(directory: &Path) -> f64 {
-    let mut file = File::create(directory.join("file")).expect("there is room");
+    let mut file = File::create(directory.join("file")).expect("failed to write");
     let batch = vec![7; 8 << 20];
     let begun = Instant::now();
     for _ in 0..STORED / batch.len() {
-        file.write_all(&batch).expect("there is room");
-        file.sync_data().expect("the disk works");
+        file.write_all(&batch).expect("failed to write");
+        file.sync_data().expect("disk I/O failed");
     }
     STORED as f64 / 1e6 / begun.elapsed().as_secs_f64()
 }
 
-/// The same of a durable history.
+/// Returns the write throughput of a durable history, in MB/s.
 async fn durable(directory: &Path) -> f64 {
     let network = Network::builder("bench")
         .no_auto_bootstrap()
         .with_addresses([loopback()])
         .with_data_dir(directory.join("node"));
-    let network = network.build().await.expect("loopback has a free port");
+    let network = network.build().await.expect("failed to bind on loopback");
     let producer = network.streams().producer::<Raw>();
     let history = History::durable("bench").max_bytes(4 << 30);
     let producer = producer.with_history(history).build();
-    let mut producer = producer.expect("the first of its stream");
+    let mut producer = producer.expect("failed to create the producer");
     let message = Raw::from(vec![7; 1_024]);
     let begun = Instant::now();
     for _ in 0..STORED / message.len() {
         let sent = producer.feed(message.clone()).await;
-        sent.expect("the producer has not ended");
+        sent.expect("failed to send");
     }
-    producer.synced().await.expect("the disk works");
+    producer.synced().await.expect("disk I/O failed");
     let took = begun.elapsed();
     network.shutdown().await;
     STORED as f64 / 1e6 / took.as_secs_f64()
 }
 
-/// Runs on one thread, so that what threads do to each other is not measured.
+/// Runs `future` on one thread, to exclude contention between threads.
 fn run<T>(future: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
-    runtime.expect("tokio starts").block_on(future)
+    runtime.expect("failed to start tokio").block_on(future)
 }
 
 fn each(times: &mut [Duration], messages: u64) -> f64 {
@@ -113,7 +113,7 @@ fn each(times: &mut [Duration], messages: u64) -> f64 {
     times[times.len() / 2].as_nanos() as f64 / messages as f64
 }
 
-/// The processor time that so many messages take, from one node to another.
+/// Returns the CPU time for sending `messages` messages from one node to another.
 async fn live(len: usize, messages: u64, history: Option<History>) -> Duration {
     let from = node(None).await;
     let to = node(Some(&from)).await;
@@ -121,9 +121,9 @@ async fn live(len: usize, messages: u64, history: Option<History>) -> Duration {
     if let Some(history) = history {
         producer = producer.with_history(history);
     }
-    let mut producer = producer.build().expect("the first of its stream");
+    let mut producer = producer.build().expect("failed to create the producer");
     let mut consumer = to.streams().consume::<Raw>();
-    producer.when().subscribed().await.expect("still running");
+    producer.when().subscribed().await.expect("the node should be running");
     let message = Raw::from(vec![7; len]);
     let before = KEPT_BYTES / len as u64;
     let mut took = Duration::ZERO;
@@ -132,16 +132,16 @@ async fn live(len: usize, messages: u64, history: Option<History>) -> Duration {
         let begun = cpu_time();
         let reader = tokio::spawn(async move {
             for sequence in next..next + count {
-                let (_, meta) = consumer.recv_with_meta().await.expect("the node runs");
+                let (_, meta) = consumer.recv_with_meta().await.expect("the node should be running");
                 assert_eq!(meta.sequence, sequence);
             }
             consumer
         });
         for _ in 0..count {
             let sent = producer.feed(message.clone()).await;
-            sent.expect("the producer has not ended");
+            sent.expect("failed to send");
         }
-        consumer = reader.await.expect("nothing is missing");
+        consumer = reader.await.expect("the consumer failed");
         next += count;
         took = cpu_time() - begun;
     }
@@ -150,23 +150,23 @@ async fn live(len: usize, messages: u64, history: Option<History>) -> Duration {
     took
 }
 
-/// What each message takes of the processor, in nanoseconds: kept for long, and live.
+/// Returns the CPU time per replayed message and per live message, in nanoseconds.
 async fn late() -> (f64, f64) {
     let from = node(None).await;
     let producer = from.streams().producer::<Raw>();
     let producer = producer.with_history(History::last(KEPT).max_bytes(4 << 30));
-    let mut producer = producer.build().expect("the first of its stream");
+    let mut producer = producer.build().expect("failed to create the producer");
     let message = Raw::from(vec![7; 64]);
     for _ in 0..KEPT {
         let sent = producer.feed(message.clone()).await;
-        sent.expect("the producer has not ended");
+        sent.expect("failed to send");
     }
     let to = node(Some(&from)).await;
     let begun = cpu_time();
     let consumer = to.streams().consumer::<Raw>().start(Start::Oldest);
-    let mut consumer = consumer.build().expect("the node runs");
+    let mut consumer = consumer.build().expect("the node should be running");
     for sequence in 0..KEPT {
-        let (_, meta) = consumer.recv_with_meta().await.expect("the node runs");
+        let (_, meta) = consumer.recv_with_meta().await.expect("the node should be running");
         assert_eq!(meta.sequence, sequence);
     }
     let late = cpu_time() - begun;

@@ -1,6 +1,12 @@
-//! What streams cost, beside bare quinn that carries the same bytes in writes of 64 KiB over the same transport
-//! settings: throughput one to one and one to four, also beside NATS where `nats-server` is on the path; one-way latency, many consumers of which one takes nothing, and
-//! memory, and what a history costs.
+//! Benchmarks streams against raw quinn, which sends the same bytes in 64 KiB writes with the same
+//! transport settings.
+//!
+//! - `throughput`: one and four consumers. Includes NATS if `nats-server` is on the `PATH`.
+//! - `latency`: one-way latency.
+//! - `crowd`: many consumers, one of which is stalled.
+//! - `memory`: memory usage.
+//! - `history`: the cost of retaining and replaying messages.
+//!
 //! `cargo bench -p smalti --bench streams [throughput|latency|crowd|memory|history]`
 
 mod crowd;
@@ -9,8 +15,8 @@ mod memory;
 mod nats;
 #[path = "../common/process.rs"]
 mod process;
-#[path = "../common/processor.rs"]
-mod processor;
+#[path = "../common/cpu.rs"]
+mod cpu;
 
 use std::future::Future;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -50,18 +56,20 @@ fn main() {
     }
 }
 
-/// Prints a table in Markdown. Each round measures all systems, one after the other, so that a slow minute of the machine is slow for all.
+/// Prints a Markdown table of throughput. Each round measures all systems in turn, so that a
+/// temporary slowdown of the machine affects all of them.
 fn throughput() {
     let nats = nats::Server::start()
         .inspect_err(|error| {
-            println!("NATS is left out, since `nats-server` cannot be started: {error}");
+            println!("skipping NATS: failed to start `nats-server`: {error}");
         })
         .ok();
     println!(
-        "Thousands of messages that arrive each second: the median of {ROUNDS} rounds, and their range.\n"
+        "Thousands of messages delivered per second: median and range of {ROUNDS} rounds.\n"
     );
     println!(
-        "| bytes | consumers | Smalti, one by one | Smalti, many at once | bare quinn | NATS | many at once, % of quinn | its processor time, ns for each |"
+        "| bytes | consumers | Smalti, unbatched | Smalti, batched | raw quinn | NATS | batched, \
+         % of quinn | batched, CPU ns per message |"
     );
     println!("|{}", " --- |".repeat(8));
     for (len, delivered) in [(64, 4_000_000), (1_024, 500_000), (65_536, 10_000)] {
@@ -72,17 +80,17 @@ fn throughput() {
             let [of_one, of_many, of_quinn, of_nats, shares, costs] = &mut columns;
             for _ in 0..ROUNDS {
                 of_one.push(rate(run(streams(len, messages, consumers, Calls::One))));
-                let before = processor::cpu_time();
+                let before = cpu::cpu_time();
                 let many = rate(run(streams(len, messages, consumers, Calls::Many)));
-                let cost = processor::cpu_time() - before;
-                let bare = rate(run(quinn(len, messages, consumers)));
+                let cost = cpu::cpu_time() - before;
+                let raw = rate(run(quinn(len, messages, consumers)));
                 of_many.push(many);
-                of_quinn.push(bare);
+                of_quinn.push(raw);
                 of_nats.extend(
                     nats.as_ref()
                         .map(|nats| rate(nats.carry(len, messages, consumers))),
                 );
-                shares.push(100.0 * many / bare);
+                shares.push(100.0 * many / raw);
                 costs.push(cost.as_nanos() as f64 / delivered as f64);
             }
             println!(
@@ -93,12 +101,12 @@ fn throughput() {
     }
 }
 
-/// How messages are sent and taken.
+/// Whether messages are sent and received individually or in batches.
 #[derive(Clone, Copy)]
 enum Calls {
-    /// Each by a call of its own.
+    /// One message per call.
     One,
-    /// Many by each call.
+    /// Many messages per call.
     Many,
 }
 
@@ -118,7 +126,7 @@ fn latencies() {
     );
 }
 
-/// What half and all but a hundredth of the messages took at most.
+/// Latency percentiles.
 struct Delays {
     p50: Duration,
     p99: Duration,
@@ -140,7 +148,7 @@ fn run<T>(future: impl Future<Output = T>) -> T {
         .worker_threads(2)
         .enable_all()
         .build();
-    runtime.expect("tokio starts").block_on(future)
+    runtime.expect("failed to start tokio").block_on(future)
 }
 
 fn median_and_range(mut figures: Vec<f64>) -> String {
@@ -167,7 +175,7 @@ async fn node(bootstrap: Option<&Network>) -> Network {
         .no_auto_bootstrap()
         .with_addresses([loopback()])
         .with_discovery(config);
-    builder.build().await.expect("loopback has a free port")
+    builder.build().await.expect("failed to bind on loopback")
 }
 
 async fn streams(len: usize, messages: usize, consumers: usize, calls: Calls) -> Duration {
@@ -187,7 +195,7 @@ async fn streams(len: usize, messages: usize, consumers: usize, calls: Calls) ->
                 return to;
             }
             for sequence in 0..messages {
-                let (message, meta) = consumer.recv_with_meta().await.expect("the node runs");
+                let (message, meta) = consumer.recv_with_meta().await.expect("the node should be running");
                 assert_eq!((message.len(), meta.sequence), (len, sequence as u64));
             }
             to
@@ -198,29 +206,29 @@ async fn streams(len: usize, messages: usize, consumers: usize, calls: Calls) ->
         .subscribed()
         .minimum_of(consumers)
         .await
-        .expect("still running");
+        .expect("the node should be running");
     let message = Raw::from(vec![7; len]);
     let started = Instant::now();
-    // In a task, as bare quinn is written to.
+    // Send from a spawned task, as the raw quinn baseline does.
     let sending = tokio::spawn(async move {
         match calls {
             Calls::One => {
                 for _ in 0..messages {
                     let fed = producer.feed(message.clone()).await;
-                    fed.expect("it has consumers");
+                    fed.expect("failed to send");
                 }
             }
             Calls::Many => {
                 let all = std::iter::repeat_n(message, messages);
-                producer.send_many(all).await.expect("it has consumers");
+                producer.send_many(all).await.expect("failed to send");
             }
         }
         producer
     });
-    let _producer = sending.await.expect("no panic");
+    let _producer = sending.await.expect("the task panicked");
     let mut nodes = Vec::new();
     for reader in readers {
-        nodes.push(reader.await.expect("nothing is lost"));
+        nodes.push(reader.await.expect("the consumer failed"));
     }
     let elapsed = started.elapsed();
     for node in nodes.iter().chain([&from]) {
@@ -237,10 +245,10 @@ fn bind(name: &str) -> (SecretKey, Arc<QuicEndpoint>) {
         protocols: vec![PROTOCOL],
     };
     let endpoint = backend::QuicRuntime::new().bind_quic(config);
-    (secret_key, endpoint.expect("loopback has a free port"))
+    (secret_key, endpoint.expect("failed to bind on loopback"))
 }
 
-/// Both ends of a stream of bare quinn, and what keeps its connection open.
+/// Both ends of a raw quinn stream, and the handles that keep its connection open.
 struct QuinnPair {
     send: quinn::SendStream,
     recv: quinn::RecvStream,
@@ -256,7 +264,7 @@ async fn quinn_pair(from: &QuicEndpoint, name: &str) -> QuinnPair {
         .expect("address");
     let incoming = to.quinn().expect("open").accept().await.expect("open");
     let accepting = incoming.accept().expect("open");
-    let (dialled, accepted) = tokio::try_join!(connecting, accepting).expect("it answers");
+    let (dialled, accepted) = tokio::try_join!(connecting, accepting).expect("the peer should respond");
     let (mut send, _) = dialled.open_bi().await.expect("open");
     // The peer learns of a stream with its first bytes.
     send.write_all(&[0]).await.expect("open");
@@ -308,15 +316,15 @@ async fn quinn(len: usize, messages: usize, consumers: usize) -> Duration {
         }));
     }
     for task in tasks {
-        task.await.expect("no panic");
+        task.await.expect("the task panicked");
     }
     started.elapsed()
 }
 
-/// The messages of a latency measurement: one each millisecond.
+/// The number of messages per latency measurement. One is sent every millisecond.
 const LATENCY_MESSAGES: usize = 5_000;
 
-/// The same as [`latency`] over bare quinn.
+/// Returns the one-way latencies of raw quinn, as a baseline for [`latency`].
 async fn latency_of_quinn() -> Vec<Duration> {
     let (_, from) = bind("from");
     let mut pair = quinn_pair(&from, "to").await;
@@ -336,34 +344,34 @@ async fn latency_of_quinn() -> Vec<Duration> {
         let message = stamped(origin, 64 + HEADER_LEN);
         pair.send.write_chunk(message.into()).await.expect("open");
     }
-    reader.await.expect("no panic")
+    reader.await.expect("the task panicked")
 }
 
-/// A message that says when it was made.
+/// Creates a message that contains its creation time.
 fn stamped(origin: Instant, len: usize) -> Vec<u8> {
     let mut message = vec![0; len];
     message[..8].copy_from_slice(&(origin.elapsed().as_nanos() as u64).to_le_bytes());
     message
 }
 
-/// For how long a message has been under way.
+/// Returns the time since `message` was created.
 fn delay(origin: Instant, message: &[u8]) -> Duration {
     let made = u64::from_le_bytes(message[..8].try_into().expect("eight bytes"));
     origin.elapsed() - Duration::from_nanos(made)
 }
 
-/// The times from sending to receiving of 64 bytes, one each millisecond.
+/// Returns the one-way latencies of 64-byte messages, sent one per millisecond.
 async fn latency() -> Vec<Duration> {
     let from = node(None).await;
     let to = node(Some(&from)).await;
     let producer = from.streams().produce::<Raw>();
     let mut consumer = to.streams().consume::<Raw>();
-    producer.when().subscribed().await.expect("still running");
+    producer.when().subscribed().await.expect("the node should be running");
     let origin = Instant::now();
     let reader = tokio::spawn(async move {
         let mut delays = Vec::with_capacity(LATENCY_MESSAGES);
         while delays.len() < LATENCY_MESSAGES {
-            let message = consumer.recv().await.expect("the node runs");
+            let message = consumer.recv().await.expect("the node should be running");
             delays.push(delay(origin, &message));
         }
         delays
@@ -374,7 +382,7 @@ async fn latency() -> Vec<Duration> {
         let message = stamped(origin, 64);
         producer
             .try_send(Raw::from(message))
-            .expect("there is room");
+            .expect("failed to write");
     }
-    reader.await.expect("no panic")
+    reader.await.expect("the task panicked")
 }

@@ -1,4 +1,4 @@
-//! What streams keep: of messages that somebody does not take, and for a subscription that is idle.
+//! Measures the memory usage of streams with a stalled consumer and with idle subscriptions.
 
 use futures_util::SinkExt;
 use smalti::streams::Raw;
@@ -16,7 +16,7 @@ pub(crate) async fn measure() {
     idle().await;
 }
 
-/// A consumer takes everything, and another nothing.
+/// Measures memory while one consumer receives everything and another is stalled.
 async fn stopped() {
     let from = node(None).await;
     let to = node(Some(&from)).await;
@@ -28,16 +28,16 @@ async fn stopped() {
         .subscribed()
         .minimum_of(2)
         .await
-        .expect("still running");
+        .expect("the node should be running");
     let mut events = producer.events();
     let reader = tokio::spawn(async move {
         for sequence in 0..MILLIONS * 1_000_000 {
-            let (_, meta) = consumer.recv_with_meta().await.expect("the node runs");
-            assert_eq!(meta.sequence, sequence, "something is lost");
+            let (_, meta) = consumer.recv_with_meta().await.expect("the node should be running");
+            assert_eq!(meta.sequence, sequence, "a message was lost");
         }
     });
     println!(
-        "resident memory in MiB after so many million messages of {LEN} B, one consumer stopped:"
+        "resident memory in MiB by millions of {LEN} B messages sent, with one stalled consumer:"
     );
     print!("0: {:.1}", resident() / 1_024.0);
     let message = Raw::from(vec![7; LEN]);
@@ -46,26 +46,26 @@ async fn stopped() {
             producer
                 .feed(message.clone())
                 .await
-                .expect("it has consumers");
+                .expect("failed to send");
         }
         print!("  {million}: {:.1}", resident() / 1_024.0);
     }
-    reader.await.expect("nothing is lost");
+    reader.await.expect("the consumer failed");
     println!(
-        "; the stopped one was dropped {} times",
+        "; the stalled consumer was dropped {} times",
         drops(&mut events).await
     );
     from.shutdown().await;
     to.shutdown().await;
 }
 
-/// Many subscriptions between two nodes of which nothing is sent.
+/// Measures the memory of many idle subscriptions between two nodes.
 async fn idle() {
     let from = node(None).await;
     let to = node(Some(&from)).await;
     let producer = from.streams().produce::<Raw>();
     let first = to.streams().consume::<Raw>();
-    producer.when().subscribed().await.expect("still running");
+    producer.when().subscribed().await.expect("the node should be running");
     let before = resident();
     let others: Vec<_> = (0..SUBSCRIPTIONS)
         .map(|_| to.streams().consume::<Raw>())
@@ -75,7 +75,7 @@ async fn idle() {
         .subscribed()
         .minimum_of(SUBSCRIPTIONS + 1)
         .await
-        .expect("still running");
+        .expect("the node should be running");
     println!(
         "an idle subscription: {:.1} KiB, both ends together",
         (resident() - before) / SUBSCRIPTIONS as f64

@@ -1,7 +1,8 @@
-//! The same messages through a `nats-server` on loopback, without TLS and without JetStream.
+//! Sends the same messages through a `nats-server` on loopback, without TLS or JetStream.
 //!
-//! The clients do the least that the protocol takes: the publisher writes a prepared buffer of many messages, and subscribers count bytes. A client
-//! library would cost more, so that this is the most that the server gives.
+//! The clients do the minimum that the protocol requires. The publisher writes a prepared buffer of
+//! many messages, and subscribers count bytes. A client library would add overhead, so the result
+//! is an upper bound for the server.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -11,17 +12,18 @@ use std::time::{Duration, Instant};
 
 use super::WRITE_LEN;
 
-/// Writes by which the publisher is ahead of a subscriber, at most: the server drops those that lag too far.
+/// The maximum number of writes by which the publisher may lead a subscriber. The server
+/// disconnects subscribers that lag too far.
 const WRITES_AHEAD: usize = 128;
 
-/// A server, which ends when this is dropped.
+/// A NATS server process that is killed when dropped.
 pub(crate) struct Server {
     process: Child,
     address: String,
 }
 
 impl Server {
-    /// Starts the `nats-server` of the path, on a free port.
+    /// Starts `nats-server` from the `PATH` on a free port.
     pub(crate) fn start() -> io::Result<Self> {
         let process = Command::new("nats-server")
             .args(["--addr", "127.0.0.1", "--port", "-1"])
@@ -31,20 +33,20 @@ impl Server {
             process,
             address: String::new(),
         };
-        let log = server.process.stderr.as_mut().expect("it is piped");
+        let log = server.process.stderr.as_mut().expect("the output should be piped");
         for line in BufReader::new(log).lines() {
             if let Some((_, address)) = line?.split_once("client connections on ") {
                 server.address = address.trim().to_owned();
                 return Ok(server);
             }
         }
-        Err(io::Error::other("it has ended before it listened"))
+        Err(io::Error::other("the server exited during startup"))
     }
 
-    /// A client whose `commands` the server has carried out.
+    /// Connects a client and waits until the server has processed `commands`.
     fn client(&self, commands: &str) -> TcpStream {
-        let mut stream = TcpStream::connect(&self.address).expect("the server listens");
-        stream.set_nodelay(true).expect("it is TCP");
+        let mut stream = TcpStream::connect(&self.address).expect("failed to connect");
+        stream.set_nodelay(true).expect("failed to set TCP_NODELAY");
         write!(
             stream,
             "CONNECT {{\"verbose\":false}}\r\n{commands}PING\r\n"
@@ -55,7 +57,7 @@ impl Server {
         stream
     }
 
-    /// How long it takes until each consumer has all messages.
+    /// Returns the time until every consumer has received all messages.
     pub(crate) fn carry(&self, len: usize, messages: usize, consumers: usize) -> Duration {
         let message = [
             format!("PUB s {len}\r\n").as_bytes(),
@@ -78,7 +80,7 @@ impl Server {
                     let mut buffer = vec![0; at_once * delivered_len];
                     for count in expected {
                         let read = subscriber.read_exact(&mut buffer[..count * delivered_len]);
-                        read.expect("the server keeps its subscriber");
+                        read.expect("the server dropped a subscriber");
                     }
                 });
             }
@@ -88,7 +90,7 @@ impl Server {
                     .write_all(&batch[..count * message.len()])
                     .expect("open");
                 for expect in &expecting {
-                    expect.send(count).expect("the subscriber reads");
+                    expect.send(count).expect("the subscriber thread exited");
                 }
             }
         });
@@ -98,7 +100,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // Fails only where it has ended already.
+        // Fails only if the process has already exited.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }

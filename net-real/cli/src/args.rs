@@ -1,4 +1,4 @@
-//! The command line.
+//! Command-line arguments. The doc comments of clap items are the help text.
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -34,7 +34,7 @@ pub(crate) struct Arguments {
     #[command(subcommand)]
     pub(crate) command: Command,
 
-    // The former names of two options. They are declared so that their variables are not ignored.
+    // The previous names of two options. They are declared so that their variables are not ignored.
     #[arg(long, short, env = "SMALTI_SECRET", global = true, hide = true)]
     secret: Option<OsString>,
     #[arg(long, env = "SMALTI_OPERATOR_SECRET", global = true, hide = true)]
@@ -212,7 +212,7 @@ pub(crate) enum GroupCommand {
         #[command(flatten)]
         arguments: OperatorArguments,
 
-        /// The voter: its name, its id, or a prefix of its id.
+        /// The name, id or id prefix of the voter
         #[arg(value_name = "PEER")]
         peer: String,
     },
@@ -233,7 +233,7 @@ pub(crate) enum GroupCommand {
         #[command(flatten)]
         arguments: OperatorArguments,
 
-        /// The id of the generation to keep, or a prefix of the id.
+        /// Keep the generation with this id or id prefix
         #[arg(long, env = "SMALTI_KEEP", value_name = "GENERATION")]
         keep: String,
     },
@@ -316,7 +316,7 @@ pub(crate) struct OperatorArguments {
     #[command(flatten)]
     pub(crate) observer: ObserverArguments,
 
-    /// The group: its name, or a prefix of its id
+    /// The name or id prefix of the group
     #[arg(value_name = "GROUP")]
     pub(crate) group: String,
 
@@ -424,10 +424,10 @@ pub(crate) struct NodeArguments {
     #[command(flatten)]
     pub(crate) common: CommonArguments,
 
-    /// The node's name in logs and tools [default: HOSTNAME:PORT if --listen sets a port].
+    /// Set the node's name [default: HOSTNAME:PORT if --listen sets a port]
     ///
-    /// Use a name that is unique and stays the same across restarts. It consists of up to 128
-    /// ASCII letters, digits and the characters -_.:/
+    /// Logs and tools show this name. Use a name that is unique and stays the same across
+    /// restarts. It consists of up to 128 ASCII letters, digits and the characters -_.:/
     #[arg(long, env = "SMALTI_NAME", value_name = "NAME")]
     pub(crate) name: Option<String>,
 
@@ -462,14 +462,14 @@ pub(crate) struct NodeArguments {
     )]
     pub(crate) bootstrap: Vec<BootstrapPeer>,
 
-    /// How long to wait for members to reconnect if all bootstrap peers start without stored state
-    /// [default: 15, or 45 with a DNS name].
+    /// Wait this long for members to reconnect at a cold start
     ///
-    /// Set it to 0 if the bootstrap list covers every member.
+    /// This applies if all bootstrap peers start without stored state. The default is 15, or 45
+    /// with a DNS name. Set it to 0 if the bootstrap list covers every member.
     #[arg(long, env = "SMALTI_BOOTSTRAP_WAIT", value_name = "SECONDS")]
     pub(crate) bootstrap_wait: Option<u32>,
 
-    /// The minimum number of bootstrap peers that must agree before a group is created.
+    /// Require this many bootstrap peers to agree to create a group
     #[arg(long, env = "SMALTI_BOOTSTRAP_EXPECT", value_name = "NODES")]
     pub(crate) bootstrap_expect: Option<u32>,
 
@@ -613,14 +613,14 @@ pub(crate) struct ObserverArguments {
 fn parse_seconds(text: &str) -> Result<Duration, String> {
     match text.parse::<f64>() {
         Ok(seconds) if seconds > 0.0 && seconds <= 3_600.0 => Ok(Duration::from_secs_f64(seconds)),
-        _ => Err("a number of seconds above 0, 3600 at most".to_owned()),
+        _ => Err("expected a number of seconds above 0 and at most 3600".to_owned()),
     }
 }
 
-/// How much is logged.
+/// The log level of a command.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Verbosity {
-    /// What the command logs by itself, as a place in the list of levels.
+    /// The command's default level, as an index into the list of levels.
     base: usize,
     flags: LoggingFlags,
 }
@@ -633,7 +633,7 @@ impl Verbosity {
         } else {
             (self.base + usize::from(self.flags.verbose)).min(LEVELS.len() - 1)
         };
-        // The libraries below tell every packet at their lower levels.
+        // Dependencies log every packet at their most verbose levels.
         let libraries = LEVELS[level.saturating_sub(1).min(2)];
         let level = LEVELS[level];
         format!("{libraries},smalti={level},smalti_core={level}")

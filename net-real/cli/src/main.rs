@@ -1,4 +1,4 @@
-//! The `smalti` command: runs a node without an application, and looks into a network.
+//! The `smalti` command, which runs standalone nodes, inspects networks and manages Raft groups.
 
 mod args;
 mod dashboard;
@@ -59,7 +59,7 @@ fn completions(shell: clap_complete::Shell) -> Result<(), Failure> {
     print(&String::from_utf8_lossy(&script))
 }
 
-/// The exit code of a command that runs until it is told to end.
+/// Returns the exit code of a command that either succeeds or fails with an error.
 fn ended(result: Result<(), Failure>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -67,7 +67,8 @@ fn ended(result: Result<(), Failure>) -> ExitCode {
     }
 }
 
-/// The exit code of a command that says whether all is well, or whether it has done what it was to do.
+/// Returns the exit code of a command that reports success as a boolean, such as whether the
+/// network is healthy.
 fn judged(result: Result<bool, Failure>) -> ExitCode {
     match result {
         Ok(true) => ExitCode::SUCCESS,
@@ -77,38 +78,39 @@ fn judged(result: Result<bool, Failure>) -> ExitCode {
     }
 }
 
-/// Why the command has failed. Wrong usage is not among them: it ends with code 2, as all commands do.
+/// The error of a command. Usage errors are not included, because clap reports them with exit code
+/// 2.
 #[derive(Debug, thiserror::Error)]
 enum Failure {
-    /// Threads or the event queue cannot be had.
-    #[error("the asynchronous runtime cannot be started: {0}")]
+    /// The tokio runtime cannot be created.
+    #[error("failed to start the async runtime: {0}")]
     Executor(#[source] std::io::Error),
     /// The node cannot be started.
-    #[error("the node cannot be started: {0}")]
+    #[error("failed to start the node: {0}")]
     Start(#[from] network::Error),
-    /// Signals cannot be waited for.
-    #[error("signals cannot be waited for: {0}")]
+    /// The signal handlers cannot be installed.
+    #[error("failed to install signal handlers: {0}")]
     Signals(#[source] std::io::Error),
-    /// The process was told to end.
+    /// The process received a termination signal.
     #[error("interrupted")]
     Interrupted,
-    /// The page cannot be served.
-    #[error("the page cannot be served at {address}: {reason}; choose another address by --http")]
+    /// The dashboard's HTTP address cannot be bound.
+    #[error("failed to serve the dashboard at {address}: {reason}; choose another address with --http")]
     Http {
         address: std::net::SocketAddr,
         #[source]
         reason: std::io::Error,
     },
-    /// What the user wants cannot be done.
+    /// The requested operation cannot be performed.
     #[error("{0}")]
     Impossible(String),
     /// The terminal cannot be used.
-    #[error("the terminal cannot be used: {0}")]
+    #[error("failed to use the terminal: {0}")]
     Terminal(#[source] std::io::Error),
     /// The output cannot be written.
-    #[error("cannot write the output: {0}")]
+    #[error("failed to write the output: {0}")]
     Output(#[source] std::io::Error),
-    /// No bootstrap peer lets this node in.
+    /// No bootstrap peer admitted this node.
     #[error("cannot join the network '{network}'{}", reasons.iter().map(|r| format!("\n  {r}")).collect::<String>())]
     NotJoined {
         network: String,
@@ -117,7 +119,7 @@ enum Failure {
 }
 
 impl Failure {
-    /// The exit code of a node that has failed by it.
+    /// Returns the exit code for a node that failed with this error.
     const fn code(&self) -> u8 {
         match self {
             Self::Start(
@@ -139,7 +141,7 @@ impl Failure {
     }
 }
 
-/// Writes `text` to standard output at once.
+/// Writes `text` to standard output and flushes it.
 fn print(text: &str) -> Result<(), Failure> {
     let mut output = std::io::stdout().lock();
     let written = output.write_all(text.as_bytes());
@@ -153,7 +155,7 @@ fn fail(failure: &Failure, code: u8) -> ExitCode {
     ExitCode::from(code)
 }
 
-/// Logs go to standard error, so that standard output has nothing but what was asked for.
+/// Starts logging to standard error, so that standard output contains only the command's results.
 fn start_logging(verbosity: Verbosity) {
     let filter = EnvFilter::try_from_env("SMALTI_LOG")
         .unwrap_or_else(|_| EnvFilter::new(verbosity.filter()));

@@ -1,4 +1,4 @@
-//! `smalti node`: a node without an application.
+//! `smalti node`, which runs a node without an application.
 
 use std::sync::Arc;
 
@@ -45,12 +45,12 @@ pub(crate) async fn run(arguments: NodeArguments) -> Result<(), Failure> {
         .build_on(Arc::new(runtime(&arguments.common)))
         .await?;
     let running = standalone::run(&network);
-    // The one line that other nodes take for `--bootstrap`.
+    // Other nodes pass this line to `--bootstrap`.
     print(&format!("{}\n", network.local().addr()))?;
     running.await.map_err(Failure::Signals)
 }
 
-/// What all commands configure alike.
+/// Returns a builder with the options that all commands share.
 pub(crate) fn configure(common: &CommonArguments) -> NetworkBuilder {
     let mut builder = Network::builder(common.network.as_str()).with_addresses(common.listen);
     if let Some(secret) = common.network_secret() {

@@ -1,4 +1,4 @@
-//! `smalti ticket`: makes keys for tokens, issues tokens for nodes, and says what is in one.
+//! `smalti ticket`, which generates signing keys, issues tokens and shows their claims.
 
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -45,7 +45,7 @@ enum TicketCommand {
     ///
     /// Example: smalti ticket show --key issuer.pub < token
     Show {
-        /// The token [default: standard input].
+        /// The token [default: standard input]
         #[arg(value_name = "TOKEN")]
         token: Option<String>,
 
@@ -98,7 +98,7 @@ struct IssueArguments {
 }
 
 fn parse_time(text: &str) -> Result<Duration, String> {
-    let wrong = || "a whole number above 0 with s, m, h or d, such as 12h".to_owned();
+    let wrong = || "expected a positive integer followed by s, m, h or d, such as 12h".to_owned();
     let (number, unit) = text
         .split_at_checked(text.len().saturating_sub(1))
         .ok_or_else(wrong)?;
@@ -114,7 +114,8 @@ fn parse_time(text: &str) -> Result<Duration, String> {
     time.map(Duration::from_secs).ok_or_else(wrong)
 }
 
-/// Gives whether the token is good, as far as that was asked.
+/// Runs a ticket command. Returns `false` if a token has expired or fails the requested signature
+/// check.
 pub(crate) fn run(arguments: TicketArguments) -> Result<bool, Failure> {
     match arguments.command {
         TicketCommand::Key { algorithm, of } => {
@@ -168,7 +169,7 @@ fn show(token: Option<String>, key: Option<&Path>) -> Result<bool, Failure> {
             let mut text = String::new();
             let read = std::io::stdin().read_to_string(&mut text);
             read.map_err(|error| {
-                Failure::Impossible(format!("the token cannot be read: {error}"))
+                Failure::Impossible(format!("failed to read the token: {error}"))
             })?;
             text
         }
@@ -178,7 +179,7 @@ fn show(token: Option<String>, key: Option<&Path>) -> Result<bool, Failure> {
     print(&describe(&token))?;
     let is_over = token.has_expired();
     if is_over {
-        print("it has expired\n")?;
+        print("the token has expired\n")?;
     }
     let Some(path) = key else {
         return Ok(!is_over);
@@ -186,8 +187,8 @@ fn show(token: Option<String>, key: Option<&Path>) -> Result<bool, Failure> {
     let key = VerifyingKey::from_pem(&read(path)?).map_err(|error| unusable(path, &error))?;
     let is_signed = token.is_signed_by(&key);
     print(match is_signed {
-        true => "the key has signed it\n",
-        false => "the key has not signed it\n",
+        true => "signature is valid\n",
+        false => "signature is invalid for this key\n",
     })?;
     Ok(is_signed && !is_over)
 }
@@ -214,7 +215,7 @@ fn read(path: &Path) -> Result<String, Failure> {
 
 fn unusable(path: &Path, error: &dyn std::error::Error) -> Failure {
     Failure::Impossible(format!(
-        "the key {} cannot be used: {error}",
+        "failed to load the key {}: {error}",
         path.display()
     ))
 }

@@ -1,4 +1,5 @@
-//! What redb reads and writes: the part of the store's file behind our own pages.
+//! The redb storage backend, which maps the database to the end of the store file, after the
+//! header, the commit markers and the journal.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,21 +12,22 @@ use smalti_core::runtime::DiskFile;
 use super::file::DATABASE_AT;
 use super::guard::{FirstError, lock};
 
-/// The pages that are kept back are of this length.
+/// The size of a buffered page, in bytes.
 const PAGE_LEN: usize = 4_096;
 
-/// redb's view of the file, and ours of what redb does. Clones share it.
+/// The database region of the store file. Clones share their state, so the engine can observe and
+/// control redb's I/O.
 #[derive(Clone, Debug)]
 pub(super) struct Backend {
     file: Arc<dyn DiskFile>,
     first_error: Arc<FirstError>,
-    /// While it is there, nothing is written to the file.
+    /// While this is `Some`, writes are buffered and the file is not modified.
     kept_back: Arc<Mutex<Option<KeptBack>>>,
     is_cut_off: Arc<AtomicBool>,
 }
 
 impl Backend {
-    /// A backend that writes to `file`, behind our own pages.
+    /// Creates a backend that writes directly to the database region of `file`.
     pub(super) fn new(file: Arc<dyn DiskFile>) -> Self {
         Self {
             file,
@@ -35,7 +37,8 @@ impl Backend {
         }
     }
 
-    /// A backend that keeps back what is written, until it is [let through](Self::let_through).
+    /// Creates a backend that buffers all writes until [`let_through`](Self::let_through) is
+    /// called.
     pub(super) fn keeping_back(file: Arc<dyn DiskFile>) -> io::Result<Self> {
         let backend = Self::new(file);
         let len = backend.file_len()?;
@@ -49,7 +52,7 @@ impl Backend {
         Ok(backend)
     }
 
-    /// Does to the file what was kept back, call by call, as if it were done now.
+    /// Replays the buffered operations on the file in their original order, and stops buffering.
     pub(super) fn let_through(&self) -> io::Result<()> {
         let Some(kept_back) = lock(&self.kept_back).take() else {
             return Ok(());
@@ -64,7 +67,7 @@ impl Backend {
         Ok(())
     }
 
-    /// Does nothing to the file any more, as if the process had died: what is left to do is of no use.
+    /// Rejects all further modifications of the file, as if the process had crashed.
     pub(super) fn cut_off(&self) {
         self.is_cut_off.store(true, Ordering::Relaxed);
     }
@@ -77,7 +80,7 @@ impl Backend {
         Ok(self.file.len()?.saturating_sub(DATABASE_AT))
     }
 
-    /// Whether the file may still be changed.
+    /// Fails if the file may no longer be modified.
     fn check(&self) -> io::Result<()> {
         if self.is_cut_off.load(Ordering::Relaxed) {
             return Err(io::Error::other("the store is closed"));
@@ -136,20 +139,20 @@ impl StorageBackend for Backend {
     }
 }
 
-/// Where in the file a place of the database lies; an error where it, or what follows, can be nowhere.
+/// Converts a database offset to a file offset. Fails if the end of the range overflows.
 fn shifted(offset: u64, len: usize) -> io::Result<u64> {
     let at = offset.checked_add(DATABASE_AT);
     at.filter(|at| at.checked_add(len as u64).is_some())
         .ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }
 
-/// What has been written, and not to the file.
+/// Writes that have not been applied to the file.
 #[derive(Debug)]
 struct KeptBack {
     len: u64,
-    /// Up to here, pages that are not here are the file's.
+    /// The offset up to which unbuffered pages are read from the file. Later bytes read as zeros.
     of_file: u64,
-    /// The pages that differ from the file's, by number.
+    /// The modified pages, by page number.
     pages: BTreeMap<u64, Box<[u8; PAGE_LEN]>>,
     calls: Vec<Call>,
 }
@@ -194,7 +197,7 @@ impl KeptBack {
     fn set_len(&mut self, len: u64) {
         self.of_file = self.of_file.min(len);
         if len < self.len {
-            // What lay behind the end reads as zeros, should the file grow again.
+            // Truncated bytes must read as zeros if the file grows again.
             let first = len / PAGE_LEN as u64;
             for (page, bytes) in self.pages.range_mut(first..) {
                 let kept = len.saturating_sub(page * PAGE_LEN as u64) as usize;
@@ -212,7 +215,7 @@ impl KeptBack {
         }
     }
 
-    /// A page as the file has it, and zeros behind the file's end.
+    /// Reads a page from the file, padded with zeros beyond the end of the file.
     fn page_of_file(&self, file: &dyn DiskFile, page: u64) -> io::Result<[u8; PAGE_LEN]> {
         let mut bytes = [0; PAGE_LEN];
         let at = page * PAGE_LEN as u64;
@@ -224,7 +227,8 @@ impl KeptBack {
     }
 }
 
-/// The pages that a range lies in: their numbers, where in each it begins, and which part of it that is.
+/// Splits a byte range at page boundaries. Each item has the page number, the offset within the
+/// page, and the corresponding part of the range.
 fn parts(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, std::ops::Range<usize>)> {
     let mut done = 0;
     std::iter::from_fn(move || {
@@ -241,7 +245,7 @@ fn parts(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, std::ops:
 pub(super) mod tests {
     use super::*;
 
-    /// A file in memory.
+    /// An in-memory file.
     #[derive(Debug, Default)]
     pub(in super::super) struct Memory(pub(in super::super) Mutex<Vec<u8>>);
 

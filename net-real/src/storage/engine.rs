@@ -1,4 +1,5 @@
-//! The database in the store's file and the journal before it: commits of steps, and views of what is there.
+//! The storage engine, which combines the journal and the database to commit steps atomically and
+//! to read their result.
 
 use std::io;
 use std::sync::Arc;
@@ -12,35 +13,36 @@ use super::guard::{Failure, disk_error, drop_guarded, guard};
 use super::journal::Journal;
 use super::rows::{COMMITS, Rows, Step, Store, Tables};
 
-/// So much memory the database takes for what it has read and is about to write, at most.
+/// The maximum size of the database's read and write cache, in bytes.
 const CACHE_BYTES: usize = 32 << 20;
 
 const OPENING: &str = "opening the store";
 const READING: &str = "reading the store";
-const SYNCING: &str = "making writes durable";
+const SYNCING: &str = "syncing writes";
 const CLOSING: &str = "closing the store";
 
-/// An open database. Once something has failed it is closed, and all else fails too.
+/// An open database and its journal. The first failure closes the engine, and all later operations
+/// fail.
 #[derive(Debug)]
 pub(super) struct Engine {
     file: StoreFile,
     backend: Backend,
     database: Option<Database>,
     journal: Journal,
-    /// What the journal has and the database has not.
+    /// The steps that are in the journal but not yet in the database.
     pending: Vec<Step>,
     commits: u64,
 }
 
 impl Engine {
-    /// Makes a database in a file that has none.
+    /// Creates a database in a new store file.
     pub(super) fn make(file: StoreFile) -> Result<Self, StorageError> {
         let backend = Backend::new(Arc::clone(&file.file));
         Self::over(file, backend)
     }
 
-    /// Opens the database of a file, verifies all of it, and reads what the journal has beyond it. Nothing is
-    /// written until it is [settled](Self::settle).
+    /// Opens and verifies the database, and reads the journal records that it does not contain yet.
+    /// Nothing is written until [`settle`](Self::settle) is called.
     pub(super) fn open(file: StoreFile) -> Result<Self, StorageError> {
         let backend = Backend::keeping_back(Arc::clone(&file.file));
         let backend = backend.map_err(|error| disk_error(&error, OPENING))?;
@@ -56,12 +58,13 @@ impl Engine {
     fn read_journal(&mut self) -> Result<(), StorageError> {
         let read = self.journal.read();
         for record in self.check_disk(read, OPENING)? {
-            // Those before are of an earlier round.
+            // Records with lower numbers were already checkpointed.
             if record.number > self.commits {
-                // The journal begins anew after the database has become durable.
+                // The journal restarts only after a checkpoint is durable, so a gap means
+                // corruption.
                 if record.number > self.commits + 1 {
                     return Err(self.file.damaged(format!(
-                        "its journal goes on with commit {}, and its database holds {}",
+                        "its journal continues with commit {}, but its database ends at commit {}",
                         record.number, self.commits
                     )));
                 }
@@ -76,7 +79,7 @@ impl Engine {
         let database = guard(&file.what, OPENING, backend.first_error(), || {
             let mut builder = Database::builder();
             builder.set_cache_size(CACHE_BYTES);
-            // Pages are not verified when they are read later.
+            // redb does not verify pages on later reads.
             builder.set_check_integrity_on_open(true);
             Ok(builder.create_with_backend(backend.clone())?)
         })?;
@@ -90,8 +93,10 @@ impl Engine {
         })
     }
 
-    /// Writes what opening has mended, once the caller has found all as it should be in a file with this mark,
-    /// and leaves an empty journal.
+    /// Writes the repairs made during opening, and checkpoints the journal.
+    ///
+    /// The caller must have validated the contents first. `mark` is the latest commit marker found
+    /// in the file.
     pub(super) fn settle(&mut self, mark: Mark) -> Result<(), StorageError> {
         let settled = self.write_mended(mark);
         self.check_disk(settled, OPENING)?;
@@ -121,7 +126,7 @@ impl Engine {
         self.commits
     }
 
-    /// Closes the database as if the process died: nothing more is written.
+    /// Closes the database without writing anything more, as if the process had crashed.
     pub(super) fn give_up(&mut self) {
         if let Some(database) = self.database.take() {
             self.backend.cut_off();
@@ -130,7 +135,8 @@ impl Engine {
         }
     }
 
-    /// Makes `steps` durable, all of them or, after a crash, none, by one sync of the file.
+    /// Makes `steps` durable with a single fsync. After a crash, either all steps are present or
+    /// none.
     pub(super) fn commit(&mut self, steps: Vec<Step>) -> Result<(), StorageError> {
         if self.is_closed() {
             return Err(StorageError::Closed);
@@ -149,7 +155,7 @@ impl Engine {
         self.check_disk(marked, SYNCING)
     }
 
-    /// Makes `steps` durable in the journal, where they fit.
+    /// Appends `steps` to the journal and syncs it. Returns `false` if they do not fit.
     fn append(&mut self, steps: &[Step]) -> io::Result<bool> {
         let has_room = self.journal.append(self.commits, steps)?;
         if has_room {
@@ -158,8 +164,8 @@ impl Engine {
         Ok(has_room)
     }
 
-    /// Puts all that is pending into the database, in one transaction that is made durable by one sync. Only
-    /// then may the journal be written over.
+    /// Applies all pending steps to the database in one transaction with a single fsync. The
+    /// journal may be overwritten only after that transaction is durable.
     fn checkpoint(&mut self) -> Result<(), StorageError> {
         let mut steps = std::mem::take(&mut self.pending);
         if steps.is_empty() {
@@ -174,7 +180,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Reads what would be there with what is pending and `steps` carried out.
+    /// Calls `read` on the tables with the pending steps and `steps` applied, without committing
+    /// them.
     pub(super) fn view<T>(
         &mut self,
         steps: &[Step],
@@ -188,12 +195,12 @@ impl Engine {
         });
         self.pending = pending;
         let (transaction, found) = viewed?;
-        // It was for looking only.
+        // Abort the transaction, which was only used for reading.
         drop_guarded(transaction);
         Ok(found)
     }
 
-    /// Closes the database, which then has all that was committed. That is durable in any case.
+    /// Checkpoints and closes the database. Committed data remains durable even if this fails.
     pub(super) fn close(&mut self) -> Result<(), StorageError> {
         self.checkpoint()?;
         if let Some(database) = self.database.take() {
@@ -207,7 +214,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Says in the file that it was closed, once all else in it is durable.
+    /// Syncs the file, and then durably records a clean shutdown.
     fn mark_closed(&self) -> io::Result<()> {
         self.file.file.sync()?;
         self.file.mark(Mark {
@@ -217,7 +224,7 @@ impl Engine {
         self.file.file.sync()
     }
 
-    /// Does something to the tables in a transaction that is still to be committed.
+    /// Runs `work` in a new transaction, and returns the transaction uncommitted.
     fn transact<T>(
         &mut self,
         doing: &'static str,
@@ -237,7 +244,7 @@ impl Engine {
         }
     }
 
-    /// Calls the database; gives it up where that fails.
+    /// Calls the database, and closes the engine if the call fails.
     fn guarded<T>(
         &mut self,
         doing: &'static str,

@@ -1,4 +1,4 @@
-//! The store's file: whose it is, how much of it was durable, and where the database begins.
+//! The layout of the store file, and its header and commit markers.
 
 use std::io;
 use std::sync::Arc;
@@ -10,36 +10,39 @@ use smalti_core::runtime::{Disk, DiskFile};
 use super::guard::disk_error;
 use super::journal::JOURNAL_LEN;
 
-/// The file that holds the store.
+/// The name of the store file.
 pub(super) const NAME: &str = "node.store";
-/// What it is called until it is complete.
+/// The temporary name of the store file while it is being created.
 pub(super) const UNFINISHED: &str = "node.store.new";
 
-/// So much precedes the journal: three pages, of which the second and the third hold the marks.
+/// The offset of the journal. The first page holds the header, and the next two hold the commit
+/// markers.
 pub(super) const JOURNAL_AT: u64 = 3 * PAGE_LEN;
-/// So much precedes the database.
+/// The offset of the database.
 pub(super) const DATABASE_AT: u64 = JOURNAL_AT + JOURNAL_LEN;
 const PAGE_LEN: u64 = 4_096;
 
-/// Binary bytes and both ends of lines, so that no text file and no file that went through a conversion of
-/// text begins like it.
+/// The file signature. It contains non-text bytes and both kinds of line ending, so neither a text
+/// file nor a store that went through a text conversion matches it.
 const MAGIC: &[u8; 16] = b"\x89smalti store\r\n\x1a";
-/// Raised when what is stored changes so that this version cannot read what an earlier one has written, or the other way round.
+/// The format version. Increment it if a change prevents this version from reading older files, or
+/// older versions from reading new files.
 const FORMAT: u32 = 7;
 
 const CHECKSUM_LEN: usize = 8;
 const HEADER_LEN: usize = MAGIC.len() + 4 + CHECKSUM_LEN;
 const MARK_LEN: usize = 8 + 1 + CHECKSUM_LEN;
 
-/// So much is written anew at a time.
+/// The chunk size for rewriting the file, in bytes.
 const ANEW_LEN: u64 = 1 << 20;
 
-/// What was known of the store when it was last written to. Later ones are greater.
+/// A commit marker, which records the state of the store at its last write. Later markers compare
+/// greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Mark {
-    /// So many commits were durable.
+    /// The number of commits that were durable.
     pub(super) commits: u64,
-    /// It was closed, and not opened since.
+    /// Whether the store was closed cleanly and has not been opened since.
     pub(super) is_closed: bool,
 }
 
@@ -61,16 +64,16 @@ impl Mark {
     }
 }
 
-/// The file of a store, apart from its database.
+/// The store file, with access to its header and commit markers.
 #[derive(Clone, Debug)]
 pub(super) struct StoreFile {
     pub(super) file: Arc<dyn DiskFile>,
-    /// For messages.
+    /// A description of the file for error messages.
     pub(super) what: String,
 }
 
 impl StoreFile {
-    /// Opens the file, where it is there.
+    /// Opens the file, or returns `None` if it does not exist.
     pub(super) fn open(disk: &dyn Disk) -> Result<Option<Self>, StorageError> {
         let file = match disk.open(NAME) {
             Ok(file) => file,
@@ -81,7 +84,7 @@ impl StoreFile {
         Ok(Some(Self { file, what }))
     }
 
-    /// Begins a file under another name; what an earlier attempt has left there is removed.
+    /// Creates the file under its temporary name, removing any leftover from an earlier attempt.
     pub(super) fn begin(disk: &dyn Disk) -> Result<Self, StorageError> {
         match disk.remove(UNFINISHED) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -96,36 +99,37 @@ impl StoreFile {
         header.extend_from_slice(&FORMAT.to_le_bytes());
         header.extend_from_slice(&checksum(&header));
         header.resize(DATABASE_AT as usize, 0);
-        // All of it, not its length alone: a sync of what is written over later then has no space to assign.
+        // Write the whole region instead of only setting the length, so that later syncs of
+        // overwrites need not allocate blocks.
         file.write_at(0, &header).map_err(failed)?;
         let what = format!("{UNFINISHED} in {}", disk.describe());
         Ok(Self { file, what })
     }
 
-    /// Gives the file its name: it is complete.
+    /// Syncs the completed file and renames it to its final name.
     pub(super) fn finish(self, disk: &dyn Disk) -> Result<(), StorageError> {
         let failed = |error: io::Error| disk_error(&error, MAKING);
         self.file.sync().map_err(failed)?;
         disk.rename(UNFINISHED, NAME).map_err(failed)
     }
 
-    /// Checks that the file is a store's, and of this format.
+    /// Checks that the file is a store in the current format.
     pub(super) fn check_header(&self) -> Result<(), StorageError> {
         let len = self.len()?;
         let mut header = vec![0; HEADER_LEN.min(len as usize)];
         self.read(0, &mut header)?;
         let begins = header.iter().zip(MAGIC).all(|(found, ours)| found == ours);
         if !begins {
-            return Err(self.foreign("it does not begin as a store does"));
+            return Err(self.foreign("it is not a Smalti store file"));
         }
         let Some((said, sum)) = header.split_at_checked(HEADER_LEN - CHECKSUM_LEN) else {
-            return Err(self.damaged("it is cut off in its header"));
+            return Err(self.damaged("its header is truncated"));
         };
         if len <= DATABASE_AT {
-            return Err(self.damaged("it is cut off before its database"));
+            return Err(self.damaged("it is truncated before its database"));
         }
         if sum != checksum(said) {
-            return Err(self.damaged("its header is not what was written"));
+            return Err(self.damaged("its header has an invalid checksum"));
         }
         match said.last_chunk().copied().map(u32::from_le_bytes) {
             Some(FORMAT) => Ok(()),
@@ -137,14 +141,14 @@ impl StoreFile {
                     "a later"
                 };
                 Err(self.foreign(format!(
-                    "{which} version of Smalti has written it, in format {format}, and this one reads format {FORMAT}; nothing \
-                     was changed: open it with that version"
+                    "{which} version of Smalti wrote it in format {format}, but this version \
+                     reads format {FORMAT}; open it with that version"
                 )))
             }
         }
     }
 
-    /// The later of the marks.
+    /// Returns the later of the valid commit markers.
     pub(super) fn marked(&self) -> Result<Mark, StorageError> {
         let mut latest = None;
         for slot in 0..2 {
@@ -152,19 +156,20 @@ impl StoreFile {
             self.read(mark_at(slot), &mut bytes)?;
             latest = latest.max(Mark::decode(&bytes));
         }
-        latest.ok_or_else(|| self.damaged("neither of its marks is what was written"))
+        latest.ok_or_else(|| self.damaged("both of its commit markers are corrupt"))
     }
 
-    /// Writes a mark. It is durable after the next sync. Two take turns, so that one is whole where the
-    /// other is torn.
-    pub(super) fn mark(&self, mark: Mark) -> io::Result<()> {
-        self.file.write_at(mark_at(mark.commits), &mark.encode())
+    /// Writes a commit marker, which becomes durable with the next sync. Commits alternate between
+    /// two slots, so one marker is intact if a write is torn.
+    pub(super) fn mark(&self, marker: Mark) -> io::Result<()> {
+        self.file.write_at(mark_at(marker.commits), &marker.encode())
     }
 
-    /// Writes all of the file anew, as it is read, and makes it durable.
+    /// Reads the whole file, writes it back and syncs it.
     ///
-    /// Where a sync has failed, the operating system goes on returning what it did not write, and no later
-    /// sync writes it: nothing may be built on it before this.
+    /// After a failed fsync, the operating system keeps returning the unwritten data from its
+    /// cache, and no later fsync writes it. No new write may depend on that data before the file is
+    /// rewritten.
     pub(super) fn write_anew(&self) -> io::Result<()> {
         let mut left = self.file.len()?;
         let mut at = 0;
@@ -205,7 +210,7 @@ impl StoreFile {
 }
 
 const OPENING: &str = "opening the store";
-const MAKING: &str = "making the store";
+const MAKING: &str = "creating the store";
 
 const fn mark_at(commits: u64) -> u64 {
     PAGE_LEN * (1 + commits % 2)

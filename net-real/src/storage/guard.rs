@@ -1,4 +1,4 @@
-//! Calls into redb: its errors and its panics as errors of ours.
+//! Converts redb's errors and panics to `StorageError`.
 
 use std::any::Any;
 use std::io;
@@ -8,12 +8,13 @@ use std::sync::{Mutex, MutexGuard};
 use smalti_base::sync::IgnorePoison;
 use smalti_consensus::StorageError;
 
-/// What the disk said first, where it failed. redb passes it on in one of many ways, or not at all.
+/// The first I/O error that the disk returned. redb reports such errors in many different forms, or
+/// not at all.
 #[derive(Debug, Default)]
 pub(super) struct FirstError(Mutex<Option<(io::ErrorKind, String)>>);
 
 impl FirstError {
-    /// Notes what went wrong, unless something has before.
+    /// Records `error` unless an error has already been recorded.
     pub(super) fn note(&self, error: &io::Error) {
         let mut first = lock(&self.0);
         first.get_or_insert_with(|| (error.kind(), error.to_string()));
@@ -24,10 +25,11 @@ impl FirstError {
     }
 }
 
-/// Runs `call`, which calls redb. `what` and `doing` are for errors.
+/// Runs `call`, which calls redb, and catches any panic. `what` and `doing` provide context for
+/// errors.
 ///
-/// What `call` owns is dropped where it panics: a transaction must be borrowed, or its destructor might
-/// panic while the stack is unwound, which ends the process.
+/// Values owned by `call` are dropped if it panics. A transaction must therefore be borrowed.
+/// Otherwise its destructor could panic during unwinding, which aborts the process.
 pub(super) fn guard<T>(
     what: &str,
     doing: &'static str,
@@ -41,7 +43,7 @@ pub(super) fn guard<T>(
         Err(panic) => format!("the database cannot be read: {}", message(&*panic)),
     };
     Err(match first_error.get() {
-        // A page that is pointed at lies behind the end of the file.
+        // `UnexpectedEof` means that the database references a page beyond the end of the file.
         Some((io::ErrorKind::UnexpectedEof, _)) | None => StorageError::Damaged {
             what: what.to_owned(),
             how,
@@ -50,17 +52,17 @@ pub(super) fn guard<T>(
     })
 }
 
-/// Drops what is of redb, whose destructors may panic on a file that was altered.
+/// Drops a redb value and catches any panic. redb's destructors may panic on a corrupt file.
 pub(super) fn drop_guarded<T>(value: T) {
-    // It is given up either way: there is nothing to be done about a panic here.
+    // The value is being discarded, so a panic can be ignored.
     let _given_up = catch_unwind(AssertUnwindSafe(|| drop(value)));
 }
 
-/// Why a call failed.
+/// The error of a guarded call.
 pub(super) enum Failure {
-    /// It was redb.
+    /// An error reported by redb.
     Redb(redb::Error),
-    /// We have found out ourselves.
+    /// An error detected by this crate.
     Ours(StorageError),
 }
 
@@ -70,7 +72,7 @@ impl<E: Into<redb::Error>> From<E> for Failure {
     }
 }
 
-/// The error of a store whose disk failed with `error`.
+/// Converts an I/O error to a `StorageError`.
 pub(super) fn disk_error(error: &io::Error, doing: &'static str) -> StorageError {
     of_disk(error.kind(), error.to_string(), doing)
 }
@@ -85,7 +87,7 @@ fn of_disk(kind: io::ErrorKind, cause: String, doing: &'static str) -> StorageEr
 fn message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().copied();
     let text = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-    text.unwrap_or("it panicked").to_owned()
+    text.unwrap_or("unknown panic").to_owned()
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -1,14 +1,16 @@
-//! The journal: what is durable, and not in the database yet.
+//! The journal, a write-ahead log of the commits that are durable but not yet in the database.
 //!
-//! A commit of the database writes anew all pages from the rows that it touches up to the roots of their
-//! tables and of its own: some ten of them for one small entry. So the steps of a commit are only appended
-//! here and synced, which is one write; the database gets those of many commits in one transaction
-//! (write-ahead logging with checkpoints, after Mohan et al., ARIES, TODS 1992).
+//! A database commit rewrites every page from the modified rows up to the roots of their tables and
+//! of the database, which is about ten pages for one small entry. The steps of a commit are
+//! therefore only appended to the journal and synced, which takes one write. The database later
+//! receives many commits in one transaction (write-ahead logging with checkpoints, after Mohan et
+//! al., ARIES, TODS 1992).
 //!
-//! The journal is a part of the store's file, of fixed length, written over and over from its beginning. A
-//! record is the number of its commit, its steps, and a checksum, which covers the checksum of the record
-//! before it: so nothing that is left of earlier rounds continues a record of this one. Like the database's
-//! own header it relies on a sector being written as a whole or not at all.
+//! The journal is a fixed-size region of the store file, and is overwritten from its start after
+//! each checkpoint. A record contains the commit number, the steps and a checksum. The checksum
+//! also covers the previous record's checksum, so a stale record from before a checkpoint cannot
+//! follow a current one. Like the database header, the journal relies on sector writes being
+//! atomic.
 
 use std::io;
 use std::sync::Arc;
@@ -18,37 +20,38 @@ use smalti_core::runtime::DiskFile;
 
 use super::rows::{Rows, Step};
 
-/// So long is the journal. A hundred small commits and more fit, while a load, which has to look at all that is
-/// pending, stays short.
+/// The size of the journal, in bytes. It holds more than a hundred small commits, and is small
+/// enough that a load, which replays all pending steps, stays fast.
 pub(super) const JOURNAL_LEN: u64 = 256 << 10;
-/// A longer record is not worth writing twice: its commit goes into the database at once.
+/// The maximum size of a record. A larger commit is not worth writing twice, and goes directly to
+/// the database.
 const RECORD_LEN_MAX: usize = 64 << 10;
 
 const CHECKSUM_LEN: usize = 8;
-/// The length of the steps, and the number of the commit.
+/// The size of a record header, which contains the length of the steps and the commit number.
 const HEAD_LEN: usize = 4 + 8;
 
-/// The steps of a commit.
+/// The steps of one commit.
 #[derive(Debug)]
 pub(super) struct Record {
     pub(super) number: u64,
     pub(super) steps: Vec<Step>,
 }
 
-/// Where the next record goes.
+/// The journal region of the file, and the write position in it.
 #[derive(Debug)]
 pub(super) struct Journal {
     file: Arc<dyn DiskFile>,
-    /// Where in the file the journal begins.
+    /// The file offset of the journal.
     at: u64,
-    /// So much of it is taken.
+    /// The number of bytes in use.
     taken: u64,
     /// The checksum of the last record.
     last: [u8; CHECKSUM_LEN],
 }
 
 impl Journal {
-    /// A journal that will be written from its beginning.
+    /// Creates a journal that writes from the start of its region.
     pub(super) const fn new(file: Arc<dyn DiskFile>, at: u64) -> Self {
         Self {
             file,
@@ -58,8 +61,8 @@ impl Journal {
         }
     }
 
-    /// Appends the steps of a commit, which are durable after the next sync. Says whether there was room for
-    /// them; otherwise nothing was written.
+    /// Appends the steps of a commit, which become durable with the next sync. Returns `false` and
+    /// writes nothing if they do not fit.
     pub(super) fn append(&mut self, number: u64, steps: &[Step]) -> io::Result<bool> {
         let steps_len: usize = steps.iter().map(encoded_len).sum();
         let len = HEAD_LEN + steps_len + CHECKSUM_LEN;
@@ -78,13 +81,13 @@ impl Journal {
         Ok(true)
     }
 
-    /// The database has all that the journal held: the next record is the first again.
+    /// Resets the write position. The database must already contain every record of the journal.
     pub(super) const fn begin_anew(&mut self) {
         self.taken = 0;
         self.last = [0; CHECKSUM_LEN];
     }
 
-    /// The records from the journal's beginning up to the first that is not whole.
+    /// Returns the records from the start of the journal up to the first invalid one.
     pub(super) fn read(&self) -> io::Result<Vec<Record>> {
         let mut bytes = vec![0; JOURNAL_LEN as usize];
         self.file.read_at(self.at, &mut bytes)?;
@@ -97,7 +100,8 @@ impl Journal {
     }
 }
 
-/// Takes the next record off `bytes`, where it is whole, and continues the one whose checksum was `last`.
+/// Removes and returns the next record of `bytes`, if it is intact and follows the record whose
+/// checksum is `last`.
 fn decode(bytes: &mut &[u8], last: &mut [u8; CHECKSUM_LEN]) -> Option<Record> {
     let (head, rest) = bytes.split_first_chunk::<HEAD_LEN>()?;
     let (steps_len, number) = head.split_first_chunk()?;
@@ -119,7 +123,7 @@ fn decode(bytes: &mut &[u8], last: &mut [u8; CHECKSUM_LEN]) -> Option<Record> {
 const PUT: u8 = 0;
 const REMOVE: u8 = 1;
 
-/// What a step does, to which table, and the two strings of bytes that say with what.
+/// Returns the opcode, the table and the two operands of a step.
 const fn parts(step: &Step) -> (u8, Rows, [&[u8]; 2]) {
     match step {
         Step::Put { rows, key, value } => (PUT, *rows, [key.as_slice(), value.as_slice()]),
@@ -257,7 +261,7 @@ mod tests {
         }
         journal.begin_anew();
         assert_eq!(numbers(&journal), [1, 2, 3]);
-        // As long as the one that was there, and even of its number.
+        // This record has the same length and number as the one that it overwrites.
         let other = Step::Put {
             rows: Rows::Log,
             key: vec![1; 40],

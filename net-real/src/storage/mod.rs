@@ -1,30 +1,33 @@
-//! What must outlive the process: the durable store of a node's groups, and its secret key.
+//! Durable storage for a node's groups and its secret key.
 //!
-//! One [`RedbStorage`] serves all groups of a node, in one file of a [`Disk`], which
-//! in production is an [`OsDisk`]: one sync, of one fsync, makes durable what all of them wait for. The file
-//! is a page of our own, two pages of marks, a journal, and behind them a redb database, shifted (`file.rs`):
+//! One [`RedbStorage`] serves all groups of a node. It uses a single file on a [`Disk`], which is
+//! an [`OsDisk`] in production, so one fsync makes the pending writes of all groups durable. The
+//! file consists of a header page, two pages of commit markers, a journal and a redb database
+//! (`file.rs`):
 //!
-//! - The first page says whose file it is, and of which format.
-//! - The journal has the commits that the database has not yet (`journal.rs`). A record of it that is not
-//!   whole ends it: that commit was not durable, or the mark tells that it was.
-//! - A mark says how many commits were durable when it was written; it is written after each sync, without
-//!   one of its own. redb takes a last commit that fails its checksums for one that a crash interrupted and
-//!   goes back to the one before, and so does the journal; by themselves they would drop, without a word,
-//!   what had been durable and rotted later (Alagappan et al., Protocol-Aware Recovery for Consensus-Based
-//!   Storage, FAST 2018). With the mark that is damage, and is reported. Only a last commit whose mark a power
-//!   failure took too cannot be told from one that never was durable.
-//! - A mark also says whether the store was closed. One that was not may have ended with a sync that failed,
-//!   whose writes the operating system returns though they will never reach the disk (Rebello et al., Can
-//!   Applications Recover from fsync Failures?, ATC 2020). So such a file is written anew, all of it, before
-//!   anything is built on it.
-//! - When the store is opened, redb verifies the checksums of all pages and rebuilds what a crash left
-//!   undone. What it writes meanwhile is kept back until all has been found sound (`backend.rs`), so a
-//!   damaged file is left as it is.
-//! - Each row has a checksum over its table, its key and its contents (`rows.rs`), which is verified when it
-//!   is read.
+//! - The header identifies the file as a store and contains the format version.
+//! - The journal contains the commits that are not yet in the database (`journal.rs`). The first
+//!   invalid record ends the journal. Either that commit was never durable, or the commit marker
+//!   reveals that it was.
+//! - A commit marker records the number of durable commits. It is written after each fsync and is
+//!   not synced separately. If the last commit fails its checksums, both redb and the journal
+//!   assume a torn write and roll back to the previous commit. Without the marker, they would
+//!   silently drop durable data that was corrupted later (Alagappan et al., Protocol-Aware Recovery
+//!   for Consensus-Based Storage, FAST 2018). With the marker, such corruption is detected and
+//!   reported. The only undetectable case is a corrupt last commit whose marker was also lost in a
+//!   power failure.
+//! - The marker also records whether the store was closed cleanly. A store that was not may have
+//!   ended with a failed fsync, after which the operating system returns data that will never reach
+//!   the disk (Rebello et al., Can Applications Recover from fsync Failures?, ATC 2020). Such a
+//!   file is therefore rewritten completely before it is used.
+//! - When the store is opened, redb verifies the checksums of all pages and recovers from any
+//!   crash. Its writes are buffered until the whole store has been validated (`backend.rs`), so a
+//!   corrupt file is not modified.
+//! - Each row has a checksum over its table, key and value (`rows.rs`), which is verified on every
+//!   read.
 //!
-//! redb may panic on a file that was altered from outside; that is caught, and reported as damage, unless
-//! the program is built to abort on panics.
+//! redb may panic on a file that was modified externally. The panic is caught and reported as
+//! corruption, unless the binary is built with `panic = "abort"`.
 
 mod backend;
 mod engine;
@@ -45,14 +48,16 @@ use smalti_consensus::StorageError;
 
 use smalti_core::runtime::{Disk, OpenStore};
 
-/// Opens the store in the data directory that `disk` is, for a node of `network`; makes it where there is none.
+/// Opens the store in the data directory `disk` for a node of `network`, creating it if necessary.
 ///
-/// A directory belongs to the network that it was made for, and to one secret key: `given`, or where none is given the
-/// one that `fresh` draws. Opened again, it gives that key back.
+/// A directory belongs to the network for which it was created, and to one secret key. That key is
+/// `given`, or the result of `fresh` if `given` is `None`. Reopening the directory returns the
+/// stored key.
 ///
 /// # Errors
-/// As [`RedbStorage::open`]; [`StorageError::Foreign`] also where the directory belongs to another network;
-/// [`StorageError::Missing`] where the store is gone from a directory that was in use.
+/// Fails under the same conditions as [`RedbStorage::open`]. Also returns [`StorageError::Foreign`]
+/// if the directory belongs to another network, and [`StorageError::Missing`] if the store file is
+/// missing from a directory that was in use.
 pub fn open_directory(
     disk: &Arc<dyn Disk>,
     network: &NetworkId,
@@ -60,7 +65,8 @@ pub fn open_directory(
     fresh: impl FnOnce() -> SecretKey,
 ) -> Result<OpenStore, StorageError> {
     let is_noted = network_file::is_of(&**disk, network)?;
-    // The network is noted once the store is made. A node that made another in its place would forget how it has voted.
+    // The network file is written after the store is created, so the store has been lost. A node
+    // that created a new store would forget its votes.
     if is_noted && file::StoreFile::open(&**disk)?.is_none() {
         return Err(StorageError::Missing {
             what: format!("{} in {}", file::NAME, disk.describe()),

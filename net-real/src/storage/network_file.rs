@@ -1,7 +1,7 @@
-//! Which network a data directory is of.
+//! The file that records the network to which a data directory belongs.
 //!
-//! Groups are named by keys that may be the same in two networks, so what was stored in one must not be taken up in
-//! another. The network's id is in a file of its own, as text, so that an operator can look at it.
+//! Two networks may use the same group keys, so data stored in one network must never be loaded in
+//! another. The network id is stored as text in a separate file, so that an operator can read it.
 
 use std::io;
 
@@ -11,21 +11,21 @@ use smalti_core::runtime::Disk;
 
 use super::guard::disk_error;
 
-/// The file that says so.
+/// The name of the network file.
 pub(super) const NAME: &str = "network";
-/// What it is called until it is complete.
+/// The temporary name of the file while it is being written.
 const UNFINISHED: &str = "network.new";
-/// 64 hexadecimal digits and the end of the line.
+/// The size of the file, which has 64 hexadecimal digits and a newline.
 const LEN: u64 = 65;
 
-const READING: &str = "reading which network the data directory is of";
-const WRITING: &str = "noting which network the data directory is of";
+const READING: &str = "reading the data directory's network id";
+const WRITING: &str = "writing the data directory's network id";
 
-/// Whether the directory is noted as one of `network`; `false` where nothing is noted.
+/// Returns `true` if the directory belongs to `network`, or `false` if it has no network file.
 ///
 /// # Errors
-/// [`StorageError::Foreign`] where it is of another network; [`StorageError::Damaged`] where the file says nothing that
-/// makes sense; otherwise as the disk says.
+/// Returns [`StorageError::Foreign`] if the directory belongs to another network,
+/// [`StorageError::Damaged`] if the file is malformed, or the disk's error.
 pub(crate) fn is_of(disk: &dyn Disk, network: &NetworkId) -> Result<bool, StorageError> {
     let failed = |error: io::Error| disk_error(&error, READING);
     let file = match disk.open(NAME) {
@@ -46,23 +46,23 @@ pub(crate) fn is_of(disk: &dyn Disk, network: &NetworkId) -> Result<bool, Storag
         Some(id) if id == network.to_string() => Ok(true),
         Some(id) => Err(StorageError::Foreign {
             what: disk.describe(),
-            how: format!("it belongs to network {id}, and the node is one of network {network}"),
+            how: format!("it belongs to network {id}, but this node is in network {network}"),
         }),
         None => Err(StorageError::Damaged {
             what: format!("{NAME} in {}", disk.describe()),
-            how: "it holds no id of a network".to_owned(),
+            how: "it does not contain a network id".to_owned(),
         }),
     }
 }
 
-/// Notes that the directory is one of `network`.
+/// Atomically records that the directory belongs to `network`.
 ///
 /// # Errors
-/// As the disk says. Nothing is noted then.
+/// Returns the disk's error. A partially written file is never left under the final name.
 pub(crate) fn note(disk: &dyn Disk, network: &NetworkId) -> Result<(), StorageError> {
     let failed = |error: io::Error| disk_error(&error, WRITING);
     match disk.remove(UNFINISHED) {
-        // An earlier attempt may have left it.
+        // An earlier attempt may have left the temporary file behind.
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
         _ => {}
     }

@@ -1,4 +1,4 @@
-//! A data directory of the operating system.
+//! A data directory in the operating system's file system.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
@@ -11,11 +11,11 @@ use smalti_core::runtime::{Disk, DiskFile};
 
 use super::guard::disk_error;
 
-/// The node that holds a lock on this file has the directory.
+/// The name of the lock file. The node that holds the lock owns the directory.
 const LOCK: &str = "lock";
 
-/// A data directory. One process at a time has it open; the operating system lets go of it when that
-/// process ends, however it does.
+/// A data directory, locked for exclusive use. The operating system releases the lock when the
+/// process exits, even after a crash.
 #[derive(Debug)]
 pub struct OsDisk {
     directory: PathBuf,
@@ -23,7 +23,8 @@ pub struct OsDisk {
     _lock: File,
 }
 
-/// Locks the file, and tries again for half a second: a process that was just started from one that has the lock has it too, until it runs its own program.
+/// Locks the file, retrying for 500 ms. A child process forked by the previous holder shares the
+/// lock until it calls `exec`.
 fn lock_soon(lock: &File) -> Result<(), TryLockError> {
     for _ in 0..25 {
         match lock.try_lock() {
@@ -35,11 +36,12 @@ fn lock_soon(lock: &File) -> Result<(), TryLockError> {
 }
 
 impl OsDisk {
-    /// Opens the directory; makes it, readable by its owner alone, where it is not there.
+    /// Opens and locks the directory. A missing directory is created with access for its owner
+    /// only.
     ///
     /// # Errors
-    /// [`StorageError::InUse`] where another process, or this one, has it open already; otherwise as the
-    /// operating system says.
+    /// Returns [`StorageError::InUse`] if this or another process already has the directory open,
+    /// or the operating system's error.
     pub fn open(directory: impl Into<PathBuf>) -> Result<Self, StorageError> {
         const OPENING: &str = "opening the data directory";
         let directory = directory.into();
@@ -65,7 +67,7 @@ impl OsDisk {
         }
     }
 
-    /// Where the file `name` lies, which must be in the directory itself.
+    /// Returns the path of the file `name`, which must be directly inside the directory.
     fn path(&self, name: &str) -> io::Result<PathBuf> {
         let mut components = Path::new(name).components();
         let is_name = matches!(components.next(), Some(Component::Normal(_)));
@@ -75,9 +77,9 @@ impl OsDisk {
         Ok(self.directory.join(name))
     }
 
-    /// Makes durable which files there are.
+    /// Makes the directory's entries durable.
     fn sync_directory(&self) -> io::Result<()> {
-        // Elsewhere a directory cannot be opened, and its changes are durable by themselves.
+        // On other platforms, a directory cannot be opened and its changes need no explicit sync.
         if cfg!(unix) {
             File::open(&self.directory)?.sync_all()?;
         }
@@ -133,11 +135,10 @@ impl Disk for OsDisk {
     }
 }
 
-/// A file.
 #[derive(Debug)]
 struct OsFile {
     file: File,
-    /// Held by whoever moves the position of the file, where reads and writes have none of their own.
+    /// Serializes seeks on platforms without positional reads and writes.
     #[cfg(not(unix))]
     position: std::sync::Mutex<()>,
 }
@@ -192,7 +193,7 @@ impl DiskFile for OsFile {
     }
 }
 
-/// Makes the directory and those above it, and makes durable that it is there.
+/// Creates the directory and its ancestors, and syncs its parent.
 fn make_directory(directory: &Path) -> io::Result<()> {
     if directory.is_dir() {
         return Ok(());
@@ -210,7 +211,7 @@ fn make_directory(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Files that are made can be read by their owner alone: one of them holds the secret key.
+/// Restricts new files to their owner, because the store contains the secret key.
 fn owners(options: &mut OpenOptions) -> &mut OpenOptions {
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(options, 0o600);

@@ -1,4 +1,4 @@
-//! The durable store: writes are collected as steps, and one commit makes durable all of them.
+//! The durable store, which buffers writes as steps and makes them durable in one commit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,12 +18,14 @@ use super::file::StoreFile;
 use super::guard::{Failure, disk_error};
 use super::rows::{Head, Rows, SECRET_KEY, Step, Store, Tables, chunk_key, log_key};
 
-/// The durable store of a node, for all its groups, and the node's secret key.
+/// The durable store for all groups of a node and for the node's secret key.
 ///
-/// [`write`](Storage::write) collects in memory; [`sync`](Storage::sync) makes all that was collected durable
-/// as one commit, which costs one sync of the file. A write is refused, and the store closed, where
-/// it contradicts what is there. The store is closed well when it is dropped; [`close`](Self::close) says
-/// whether that succeeded. Where neither happens, all that was synced is found all the same.
+/// [`write`](Storage::write) buffers in memory. [`sync`](Storage::sync) makes all buffered writes
+/// durable as one commit, which costs one fsync. A write that is inconsistent with the stored state
+/// is rejected and closes the store.
+///
+/// Dropping the store closes it cleanly. Call [`close`](Self::close) to learn whether closing
+/// succeeded. Synced data survives even if the store is never closed.
 pub struct RedbStorage {
     engine: Engine,
     secret_key: SecretKey,
@@ -32,11 +34,11 @@ pub struct RedbStorage {
     steps: Vec<Step>,
     /// The groups whose heads the next commit writes.
     changed: BTreeSet<GroupId>,
-    /// Holds the data directory for as long as the store is open.
+    /// Holds the lock on the data directory while the store is open.
     disk: Arc<dyn Disk>,
 }
 
-/// What is known of a group, as the writes so far leave it.
+/// A group's metadata, including the effects of unsynced writes.
 #[derive(Debug)]
 struct Group {
     head: Head,
@@ -55,19 +57,22 @@ impl fmt::Debug for RedbStorage {
 }
 
 impl RedbStorage {
-    /// Opens the store of a data directory; makes it where there is none.
+    /// Opens the store of a data directory, creating it if necessary.
     ///
-    /// A store belongs to one secret key, that it was made with: `given`, or where none is given the one
-    /// that `fresh` draws. Opened again, it gives that key back.
+    /// A store belongs to the secret key with which it was created. That key is `given`, or the
+    /// result of `fresh` if `given` is `None`. Reopening the store returns the stored key.
     ///
-    /// All of it is verified, so this takes as long as reading the file does. Of a file that is damaged it may take up to
-    /// 4 GiB of memory for a moment: redb believes the header how long a page is, before it looks whether the file has it.
+    /// The whole file is read and verified. A corrupt file may briefly cause an allocation of up to
+    /// 4 GiB, because redb trusts the page length in its header before it checks the size of the
+    /// file.
     ///
     /// # Errors
-    /// [`StorageError::Foreign`] where the file is not a store's, is of another format, or belongs to
-    /// another key than `given`; [`StorageError::Damaged`] where it is not what was written;
-    /// [`StorageError::Full`] and [`StorageError::Disk`] where the disk refused. A file that is not ours or
-    /// damaged is left as it is.
+    /// - [`StorageError::Foreign`] if the file is not a store, has another format version, or
+    ///   belongs to a key other than `given`.
+    /// - [`StorageError::Damaged`] if the file is corrupt.
+    /// - [`StorageError::Full`] or [`StorageError::Disk`] if the disk fails.
+    ///
+    /// A foreign or corrupt file is not modified.
     pub fn open(
         disk: Arc<dyn Disk>,
         given: Option<&SecretKey>,
@@ -80,7 +85,7 @@ impl RedbStorage {
         } else {
             make(&*disk, &given.cloned().unwrap_or_else(fresh))?;
             let made = StoreFile::open(&*disk)?;
-            made.ok_or_else(|| disk_error(&io::ErrorKind::NotFound.into(), "making the store"))?
+            made.ok_or_else(|| disk_error(&io::ErrorKind::NotFound.into(), "creating the store"))?
         };
         file.check_header()?;
         let mark = file.marked()?;
@@ -91,7 +96,7 @@ impl RedbStorage {
         let commits = engine.commits();
         if commits < mark.commits {
             return Err(file.damaged(format!(
-                "it holds {commits} commits of {} that were durable",
+                "it contains only {commits} commits of {} that were durable",
                 mark.commits
             )));
         }
@@ -100,7 +105,7 @@ impl RedbStorage {
             && given != owner
         {
             return Err(file.foreign(format!(
-                "it belongs to peer {owner}, and the key given is that of peer {given}"
+                "it belongs to peer {owner}, but the configured key is that of peer {given}"
             )));
         }
         engine.settle(mark)?;
@@ -115,30 +120,31 @@ impl RedbStorage {
         })
     }
 
-    /// The key that the store belongs to.
+    /// Returns the secret key to which the store belongs.
     #[must_use]
     pub const fn secret_key(&self) -> &SecretKey {
         &self.secret_key
     }
 
-    /// The groups that something was written for.
+    /// Returns the groups that have data in the store.
     pub fn groups(&self) -> impl Iterator<Item = &GroupId> {
         self.groups.keys()
     }
 
-    /// Closes the store. What was written since the last sync is lost.
+    /// Closes the store. Writes made since the last sync are lost.
     ///
     /// # Errors
-    /// Where the disk failed. All that was synced is there still.
+    /// Fails if the disk fails. Synced data remains intact.
     pub fn close(mut self) -> Result<(), StorageError> {
         self.engine.close()
     }
 
-    /// Notes what `write` does to the rows.
+    /// Translates `write` into steps for the next commit.
     fn plan(&mut self, group: &GroupId, write: &Write) -> Result<(), StorageError> {
         let known = self.groups.get(group).map(|known| known.head.hard_state);
         let Some(hard_state) = write.hard_state.or(known) else {
-            // The first write of a group without a hard state: the outline says what is wrong.
+            // The first write of a group must have a hard state. The log metadata reports the
+            // error.
             return Outline::default().carry_out(write);
         };
         let Group { head, outline } = self.groups.entry(*group).or_insert_with(|| Group {
@@ -193,7 +199,7 @@ impl RedbStorage {
         Ok(())
     }
 
-    /// Does something, unless the store is closed; closes it where that fails.
+    /// Runs `work` unless the store is closed, and closes the store if `work` fails.
     fn attempt<T>(
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, StorageError>,
@@ -279,7 +285,7 @@ impl Drop for RedbStorage {
     }
 }
 
-/// Makes a store in which nothing is written but its key.
+/// Creates a store that contains only the secret key.
 fn make(disk: &dyn Disk, secret_key: &SecretKey) -> Result<(), StorageError> {
     let file = StoreFile::begin(disk)?;
     let mut engine = Engine::make(file.clone())?;
@@ -298,7 +304,7 @@ fn all_but_the_head(group: &GroupId) -> [Step; 4] {
     ]
 }
 
-/// What is found in a store beside logs and snapshots.
+/// The contents of a store other than logs and snapshots.
 struct Found {
     secret_key: SecretKey,
     groups: BTreeMap<GroupId, Group>,
@@ -309,14 +315,14 @@ impl Found {
         let node = tables.get(Rows::Node);
         let key = store.get_bytes(Rows::Node, node, SECRET_KEY)?;
         let Some(secret_key) = key.first_chunk().filter(|seed| seed.len() == key.len()) else {
-            return Err(store.damaged(Rows::Node, SECRET_KEY, "it is no secret key"));
+            return Err(store.damaged(Rows::Node, SECRET_KEY, "it is not a secret key"));
         };
         let mut groups = BTreeMap::new();
         for row in tables.get(Rows::Groups).iter()? {
             let (key, value) = row?;
             let head: Head = store.read(Rows::Groups, key.value(), value.value())?;
             let Ok(group) = key.value().try_into().map(GroupId::from_bytes) else {
-                return Err(store.damaged(Rows::Groups, key.value(), "its key is no group"));
+                return Err(store.damaged(Rows::Groups, key.value(), "its key is not a group id"));
             };
             let outline = Outline::recovered(head.log, head.snapshot);
             groups.insert(group, Group { head, outline });
@@ -328,7 +334,7 @@ impl Found {
     }
 }
 
-/// Reads what `head` says is there of a group.
+/// Reads the snapshot and the log entries that `head` references.
 fn read_group(
     tables: &Tables<'_>,
     store: Store<'_>,
@@ -361,7 +367,7 @@ fn read_snapshot(
     let manifest: Manifest = store.get(Rows::Manifests, tables.get(Rows::Manifests), key)?;
     if manifest.position.index != index {
         let found = manifest.position.index;
-        let how = format!("it is that of {found}, not of {index}");
+        let how = format!("it has index {found} instead of {index}");
         return Err(store.damaged(Rows::Manifests, key, how));
     }
     let mut chunks = Vec::new();
@@ -395,7 +401,7 @@ fn read_log(
             _ => true,
         };
         if entry.index != next || !is_whole {
-            return Err(store.damaged(Rows::Log, &expected, "it is not what was written"));
+            return Err(store.damaged(Rows::Log, &expected, "it is malformed"));
         }
         entries.push(entry);
         next = next.next();

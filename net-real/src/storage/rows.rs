@@ -1,4 +1,4 @@
-//! The rows of the database: their tables, their keys, and the checksum that each carries.
+//! The tables of the database, their keys, and the checksum of each row.
 
 use redb::{ReadableTable, Table, TableDefinition, WriteTransaction};
 use serde::de::DeserializeOwned;
@@ -9,27 +9,27 @@ use smalti_consensus::{HardState, Index, StorageError};
 
 use super::guard::Failure;
 
-/// Keys and values as redb holds them: bytes.
+/// The definition of a table whose keys and values are bytes.
 pub(super) type Definition = TableDefinition<'static, &'static [u8], &'static [u8]>;
 type BytesTable<'txn> = Table<'txn, &'static [u8], &'static [u8]>;
 
 /// A table of the database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rows {
-    /// What is the node's: how often was committed, and the secret key.
+    /// Node-wide values, which are the commit count and the secret key.
     Node,
-    /// For each group its [`Head`].
+    /// The [`Head`] of each group.
     Groups,
-    /// Entries, by group and index.
+    /// Log entries, by group and index.
     Log,
     /// The manifest of each group's snapshot.
     Manifests,
-    /// Chunks, by group, slot and number.
+    /// Snapshot chunks, by group, slot and number.
     Chunks,
 }
 
 impl Rows {
-    /// All tables, in the order of their numbers.
+    /// All tables, in the order of their discriminants.
     pub(super) const ALL: [Self; 5] = [
         Self::Node,
         Self::Groups,
@@ -52,7 +52,7 @@ impl Rows {
         }
     }
 
-    /// Which row, for messages.
+    /// Describes the row at `key` for error messages.
     fn describe(self, key: &[u8]) -> String {
         let group = key.first_chunk::<32>().copied().map(GroupId::from_bytes);
         let rest = key.get(32..).unwrap_or_default();
@@ -80,15 +80,15 @@ pub(super) const COMMITS: &[u8] = &[0];
 /// The key of the row that holds the secret key.
 pub(super) const SECRET_KEY: &[u8] = &[1];
 
-/// What is stored of a group beside its log and its snapshot.
+/// A group's stored state other than its log and its snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Head {
     pub(super) hard_state: HardState,
-    /// The first and the last entry of the log.
+    /// The indexes of the first and the last log entry.
     pub(super) log: Option<(Index, Index)>,
     /// The index of the snapshot, whose chunks are in `slot`.
     pub(super) snapshot: Option<Index>,
-    /// Which of two slots holds the chunks of the snapshot; those staged go to the other.
+    /// The slot, out of two, that holds the snapshot's chunks. Staged chunks go to the other slot.
     pub(super) slot: bool,
 }
 
@@ -102,7 +102,7 @@ pub(super) fn chunk_key(group: &GroupId, slot: bool, number: u32) -> Vec<u8> {
 }
 
 impl Head {
-    /// That of a group of which nothing else is there.
+    /// Creates the head of a group that has no log and no snapshot.
     pub(super) const fn new(hard_state: HardState) -> Self {
         Self {
             hard_state,
@@ -113,16 +113,16 @@ impl Head {
     }
 }
 
-/// What is to be done to the rows, in order.
+/// A modification of the rows. Steps are applied in order.
 #[derive(Debug)]
 pub(super) enum Step {
-    /// Puts a row, in place of what is there.
+    /// Inserts or replaces a row.
     Put {
         rows: Rows,
         key: Vec<u8>,
         value: Vec<u8>,
     },
-    /// Removes the rows from the first key to the last, both included.
+    /// Removes the rows in an inclusive key range.
     Remove {
         rows: Rows,
         first: Vec<u8>,
@@ -131,7 +131,7 @@ pub(super) enum Step {
 }
 
 impl Step {
-    /// Puts what `content` encodes to.
+    /// Returns a step that stores the encoding of `content`.
     pub(super) fn put<T: Serialize>(
         rows: Rows,
         key: Vec<u8>,
@@ -155,7 +155,7 @@ impl Step {
         Self::remove_chunks_from(group, slot, 0)
     }
 
-    /// Removes the chunks of one slot from this number on.
+    /// Removes the chunks of one slot, starting at `number`.
     pub(super) fn remove_chunks_from(group: &GroupId, slot: bool, number: u32) -> Self {
         Self::Remove {
             rows: Rows::Chunks,
@@ -164,7 +164,7 @@ impl Step {
         }
     }
 
-    /// Removes a part of the log.
+    /// Removes an inclusive range of log entries.
     pub(super) fn remove_log(group: &GroupId, first: Index, last: Index) -> Self {
         Self::Remove {
             rows: Rows::Log,
@@ -211,12 +211,12 @@ impl<'txn> Tables<'txn> {
     }
 }
 
-/// Where damage is found: the name of the store.
+/// Reads and verifies rows. Holds the store's name for error messages.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Store<'a>(pub(super) &'a str);
 
 impl Store<'_> {
-    /// The row at `key`; an error where it is not there.
+    /// Reads and decodes the row at `key`. Fails if the row is missing or corrupt.
     pub(super) fn get<T: DeserializeOwned>(
         self,
         rows: Rows,
@@ -227,7 +227,7 @@ impl Store<'_> {
         self.decode(rows, key, &bytes)
     }
 
-    /// The bytes of the row at `key`; an error where it is not there.
+    /// Reads the bytes of the row at `key`. Fails if the row is missing or corrupt.
     pub(super) fn get_bytes(
         self,
         rows: Rows,
@@ -241,7 +241,7 @@ impl Store<'_> {
         Ok(bytes.to_vec())
     }
 
-    /// What a row says, of which the checksum is right.
+    /// Verifies the checksum of `value` and decodes it.
     pub(super) fn read<T: DeserializeOwned>(
         self,
         rows: Rows,
@@ -262,7 +262,7 @@ impl Store<'_> {
     fn verified<'v>(self, rows: Rows, key: &[u8], value: &'v [u8]) -> Result<&'v [u8], Failure> {
         match value.split_last_chunk() {
             Some((bytes, sum)) if *sum == checksum(rows, key, bytes) => Ok(bytes),
-            _ => Err(self.damaged(rows, key, "its checksum is not that of its bytes")),
+            _ => Err(self.damaged(rows, key, "its checksum does not match")),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Issues tokens.
+//! Issues JSON Web Tokens.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -14,10 +14,28 @@ use super::jwt::Jwt;
 use super::keys::SigningKey;
 use super::token::{Claims, Confirmation, Header, encode, time};
 
-/// Tokens count for so long, unless another time is set.
+/// The default lifetime of a token.
 const LIFETIME: Duration = Duration::from_secs(3_600);
 
-/// Issues [JSON Web Tokens](Jwt) for nodes. What is not set keeps its default.
+/// A builder that issues [JSON Web Tokens](Jwt) for nodes.
+///
+/// One builder can issue tokens for any number of nodes. By default, a token expires after one
+/// hour.
+///
+/// # Examples
+/// ```
+/// use std::time::Duration;
+///
+/// use smalti::tickets::{Algorithm, JwtTicketBuilder, SigningKey};
+///
+/// # let peer = smalti::SecretKey::from("node").peer_id();
+/// let key = SigningKey::generate(Algorithm::EdDsa);
+/// let ticket = JwtTicketBuilder::new(key)
+///     .issuer("ops")
+///     .audience("shop")
+///     .expires_in(Duration::from_secs(600))
+///     .build(&peer);
+/// ```
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct JwtTicketBuilder {
@@ -31,7 +49,7 @@ pub struct JwtTicketBuilder {
 }
 
 impl JwtTicketBuilder {
-    /// Signs tokens with `key`.
+    /// Creates a builder that signs tokens with `key`.
     pub const fn new(key: SigningKey) -> Self {
         Self {
             key,
@@ -44,50 +62,78 @@ impl JwtTicketBuilder {
         }
     }
 
-    /// Who issues them (`iss`). Default: nobody is named.
+    /// Sets the issuer (`iss`). By default, tokens have no issuer.
     pub fn issuer(mut self, issuer: impl Into<String>) -> Self {
         self.issuer = Some(issuer.into());
         self
     }
 
-    /// Whom they speak of (`sub`). Default: the node.
+    /// Sets the subject (`sub`). The default is the holder's peer id.
+    ///
+    /// If a subject is set, the token is bound to its holder by the `cnf` claim instead.
     pub fn subject(mut self, subject: impl Into<String>) -> Self {
         self.subject = Some(subject.into());
         self
     }
 
-    /// Whom they are for (`aud`), besides those named before. Default: nobody in particular.
+    /// Adds an audience (`aud`). By default, tokens have no audience.
     pub fn audience(mut self, audience: impl Into<String>) -> Self {
         self.audiences.push(audience.into());
         self
     }
 
-    /// Adds another claim. The names `iss`, `sub`, `aud`, `exp`, `nbf`, `iat` and `cnf` are ignored here.
+    /// Adds a custom claim. The names `iss`, `sub`, `aud`, `exp`, `nbf`, `iat` and `cnf` are
+    /// ignored.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{Algorithm, Jwt, JwtTicketBuilder, SigningKey};
+    ///
+    /// let key = SigningKey::generate(Algorithm::EdDsa);
+    /// let validator = Jwt::with_key(key.verifying_key()).require_claim("role", "trader");
+    /// let issuer = JwtTicketBuilder::new(key).claim("role", "trader");
+    /// ```
     pub fn claim(mut self, name: impl Into<String>, value: impl Into<Value>) -> Self {
         self.claims.insert(name.into(), value.into());
         self
     }
 
-    /// How long they count. Default: an hour.
+    /// Sets the lifetime of tokens. The default is one hour.
     pub const fn expires_in(mut self, lifetime: Duration) -> Self {
         self.lifetime = Some(lifetime);
         self
     }
 
-    /// They never expire. **Nobody can take them back**, but by another key; and only [those who say so](Jwt::allow_non_expiring) take them.
+    /// Issues tokens that never expire.
+    ///
+    /// **Such tokens can be revoked only by replacing the key.** Validators reject them unless
+    /// [`Jwt::allow_non_expiring`] is set.
     pub const fn never_expires(mut self) -> Self {
         self.lifetime = None;
         self
     }
 
-    /// When they are issued, by which they expire. Default: now, by the operating system's clock. In a simulation, give the node's
-    /// [clock](smalti_core::network::Clock::wall).
+    /// Sets the issue time (`iat`), from which the expiration is calculated.
+    ///
+    /// The default is the system time when [`build`](Self::build) is called. In a simulation, pass
+    /// the node's [wall clock time](smalti_core::network::Clock::wall).
     pub const fn issued_at(mut self, now: WallTime) -> Self {
         self.now = Some(now);
         self
     }
 
-    /// A token for this node, which no other can use.
+    /// Issues a token that only the node `holder` can use.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use smalti::tickets::{JwtTicketBuilder, SigningKey};
+    ///
+    /// # fn example(network: smalti::Network, key: SigningKey)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// let ticket = JwtTicketBuilder::new(key).build(&network.local().id());
+    /// network.discovery().add_ticket(ticket)?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn build(&self, holder: &PeerId) -> Ticket {
         let now = self.now.unwrap_or_else(system_time);

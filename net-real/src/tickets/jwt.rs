@@ -1,4 +1,4 @@
-//! Says which JSON Web Tokens let a node in.
+//! Validates JSON Web Tokens.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
@@ -13,15 +13,30 @@ use smalti_core::watch;
 use super::keys::{KeySet, VerifyingKey};
 use super::token::{Claims, Token, time};
 
-/// The tokens that let a node in (RFC 7519): signed by one of some keys, not expired, and issued for this very node.
+/// A ticket validator for JSON Web Tokens (RFC 7519).
 ///
-/// A token is for a node where its subject (`sub`) is the node's id, or where it confirms that id as the key of its holder (`cnf: {"kid": ..}`, RFC 7800), as those of
-/// [`JwtTicketBuilder`](super::JwtTicketBuilder) do. So nobody else can use a copy of it.
+/// By default, a token is accepted if it is signed by a trusted key, has an expiration time that
+/// has not passed, has no audience, and is bound to the node that presents it.
+///
+/// A token is bound to a node if its confirmation claim (`cnf: {"kid": ..}`, RFC 7800) contains the
+/// node's id or, without that claim, if its subject (`sub`) is the node's id. Other nodes therefore
+/// cannot use a copy. [`JwtTicketBuilder`](super::JwtTicketBuilder) issues bound tokens.
+///
+/// # Examples
+/// ```no_run
+/// use smalti::tickets::{Jwt, VerifyingKey};
+///
+/// # fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// let key = VerifyingKey::from_pem(&std::fs::read_to_string("issuer.pub")?)?;
+/// let jwt = Jwt::with_key(key).allow_issuer("ops").allow_audience("shop");
+/// let orders = network.streams().producer::<String>().require_ticket(jwt).build()?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Jwt {
     keys: KeySet,
-    /// Those that count here besides, whoever else uses the set.
+    /// Additional keys that only this validator trusts, unlike those in the shared `keys`.
     added: Vec<VerifyingKey>,
     issuers: BTreeSet<String>,
     audiences: BTreeSet<String>,
@@ -34,10 +49,12 @@ pub struct Jwt {
 }
 
 impl Jwt {
-    /// The class of tickets that are tokens.
+    /// The ticket class of JSON Web Tokens.
     pub const CLASS: TicketClass = unique_id!("smalti.ticket.jwt");
 
-    /// Tokens that one of `keys` has signed. The set can be changed later.
+    /// Creates a validator that trusts the keys in `keys`, including later changes to the set.
+    ///
+    /// See [`KeySet`] for an example of key rotation.
     pub fn with_keys(keys: &KeySet) -> Self {
         Self {
             keys: keys.clone(),
@@ -53,77 +70,105 @@ impl Jwt {
         }
     }
 
-    /// Tokens that this key has signed.
+    /// Creates a validator that trusts one key.
     pub fn with_key(key: VerifyingKey) -> Self {
         Self::with_keys(&KeySet::from(key))
     }
 
-    /// Takes tokens that this key has signed, too. Others that use the same [set](Self::with_keys) do not.
+    /// Adds a trusted key. Other validators that share the same [key set](Self::with_keys) are not
+    /// affected.
     pub fn add_key(mut self, key: VerifyingKey) -> Self {
         self.added.push(key);
         self
     }
 
-    /// Takes only tokens of this issuer (`iss`), besides those named before. Default: whoever has a key.
+    /// Adds an accepted issuer (`iss`).
+    ///
+    /// By default, any issuer is accepted. After this call, a token must have one of the added
+    /// issuers.
     pub fn allow_issuer(mut self, issuer: impl Into<String>) -> Self {
         self.issuers.insert(issuer.into());
         self
     }
 
-    /// Takes tokens for this audience (`aud`), besides those named before, and only such. Default: only tokens that are for no audience in particular.
+    /// Adds an accepted audience (`aud`).
+    ///
+    /// By default, only tokens without an audience are accepted. After this call, a token must have
+    /// at least one of the added audiences.
     pub fn allow_audience(mut self, audience: impl Into<String>) -> Self {
         self.audiences.insert(audience.into());
         self
     }
 
-    /// Takes only tokens of this subject (`sub`). They have to confirm the node's key in another way. Default: any.
+    /// Requires this subject (`sub`). By default, any subject is accepted.
+    ///
+    /// The token must then be bound to its holder by the `cnf` claim.
     pub fn require_subject(mut self, subject: impl Into<String>) -> Self {
         self.subject = Some(subject.into());
         self
     }
 
-    /// Takes only tokens with this claim, besides those named before.
+    /// Requires a custom claim with exactly this value, in addition to the claims already required.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{Jwt, VerifyingKey};
+    ///
+    /// fn traders(key: VerifyingKey) -> Jwt {
+    ///     Jwt::with_key(key).require_claim("role", "trader")
+    /// }
+    /// ```
     pub fn require_claim(mut self, name: impl Into<String>, value: impl Into<Value>) -> Self {
         self.claims.insert(name.into(), value.into());
         self
     }
 
-    /// Takes tokens for so long after they have expired, and before they begin to count, as clocks differ. Default: zero.
+    /// Sets the tolerance for clock skew. The default is zero.
+    ///
+    /// A token is accepted for this long after its `exp` time and before its `nbf` time.
     pub const fn with_leeway(mut self, leeway: Duration) -> Self {
         self.leeway = leeway;
         self
     }
 
-    /// Takes only tokens that count for no longer than this from when they were issued (`iat`). Default: for however long.
+    /// Rejects tokens whose lifetime, from `iat` to `exp`, exceeds `lifetime`. By default, there is
+    /// no limit.
+    ///
+    /// With a limit, tokens that lack either claim or were issued in the future are also rejected.
     pub const fn with_max_lifetime(mut self, lifetime: Duration) -> Self {
         self.max_lifetime = Some(lifetime);
         self
     }
 
-    /// Takes tokens that never expire, too. **They cannot be taken back**, but by another key.
+    /// Also accepts tokens without an expiration time.
+    ///
+    /// **Such tokens can be revoked only by replacing the key.**
     pub const fn allow_non_expiring(mut self) -> Self {
         self.must_expire = false;
         self
     }
 
-    /// Takes tokens that do not name the node, too. **Anybody who gets hold of a copy can use it**: their holder must add them by
-    /// [`add_ticket_for`](smalti_core::discovery::Discovery::add_ticket_for), and show them to nobody else.
+    /// Also accepts bearer tokens, which are not bound to a node.
+    ///
+    /// **Any node that obtains a copy of such a token can use it.** The holder must add it with
+    /// [`add_ticket_for`](smalti_core::discovery::Discovery::add_ticket_for) and must not disclose
+    /// it to other peers.
     pub const fn allow_unbound(mut self) -> Self {
         self.must_be_bound = false;
         self
     }
 
-    /// Whether `token` counts for the node called `holder`, at `now`.
+    /// Checks that `token` is valid for `holder`, and returns its expiration.
     fn judge(&self, token: &Token, holder: &Holder<'_>) -> Result<Expiration, InvalidTicket> {
         if token.is_critical() {
-            return refuse("the token asks for extensions that are not understood here (`crit`)");
+            return refuse("the token requires unsupported extensions (`crit`)");
         }
         let has_signed =
             |key: &VerifyingKey| key.is_meant(token.key_id()) && token.is_signed_by(key);
         if !self.added.iter().any(has_signed) && !self.keys.any(has_signed) {
             let algorithm = token.algorithm();
             return refuse(format!(
-                "no key that is known here has signed the token by {algorithm}"
+                "the token has no valid {algorithm} signature from a trusted key"
             ));
         }
         let claims = token.claims();
@@ -136,7 +181,7 @@ impl Jwt {
         match named {
             Some(named) if named.eq_ignore_ascii_case(&id) => {}
             _ if !is_for_a_node && !self.must_be_bound => {}
-            _ => return refuse("the token was issued for another node, or for none in particular"),
+            _ => return refuse("the token was issued for another node, or is not bound to a node"),
         }
         self.judge_times(claims, holder)
     }
@@ -158,7 +203,7 @@ impl Jwt {
         for (name, value) in &self.claims {
             if claims.other.get(name) != Some(value) {
                 return refuse(format!(
-                    "the token lacks the claim `{name}` of the value {value}"
+                    "the token lacks the claim `{name}` with the value {value}"
                 ));
             }
         }
@@ -172,17 +217,17 @@ impl Jwt {
     ) -> Result<Expiration, InvalidTicket> {
         let now = holder.now();
         if claims.nbf.is_some_and(|nbf| time(nbf) > now + self.leeway) {
-            return refuse("the token does not count yet: is this node's clock right?");
+            return refuse("the token is not valid yet; check this node's clock");
         }
         if let Some(max) = self.max_lifetime {
             if claims.iat.is_some_and(|iat| time(iat) > now + self.leeway) {
-                return refuse("the token is from the future: is this node's clock right?");
+                return refuse("the token was issued in the future; check this node's clock");
             }
             let life = claims.exp.zip(claims.iat);
             let life = life.map(|(exp, iat)| time(exp).since(time(iat)));
             if life.is_none_or(|life| life > max) {
                 return refuse(format!(
-                    "the token counts for longer than {max:?}, or lacks `exp` or `iat`"
+                    "the token is valid for longer than {max:?}, or lacks `exp` or `iat`"
                 ));
             }
         }
@@ -213,7 +258,7 @@ fn refuse<T>(why: impl Into<std::borrow::Cow<'static, str>>) -> Result<T, Invali
 }
 
 fn shown(name: Option<&str>) -> String {
-    name.map_or("not named".to_owned(), |name| format!("`{name}`"))
+    name.map_or("missing".to_owned(), |name| format!("`{name}`"))
 }
 
 #[cfg(test)]

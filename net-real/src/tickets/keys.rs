@@ -1,4 +1,4 @@
-//! The keys that sign tokens, and those that check them.
+//! Keys that sign and verify tokens.
 
 use std::fmt;
 use std::sync::{Arc, RwLock};
@@ -53,11 +53,11 @@ static P384: Curve = Curve {
     ],
 };
 
-/// What stands before an Ed25519 public key (RFC 8410).
+/// The DER bytes that precede an Ed25519 public key (RFC 8410).
 const ED25519_PREFIX: &[u8] = &[
     0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00,
 ];
-/// What stands before an Ed25519 private key.
+/// The DER bytes that precede an Ed25519 private key.
 const ED25519_PRIVATE_PREFIX: &[u8] = &[
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
 ];
@@ -78,12 +78,12 @@ pub enum Algorithm {
     Es256,
     /// ECDSA on the curve P-384 with SHA-384.
     Es384,
-    /// By an Ed25519 key.
+    /// `EdDSA` with an Ed25519 key.
     EdDsa,
 }
 
 impl Algorithm {
-    /// Its name in tokens (RFC 7518 and 8037).
+    /// Returns the algorithm's name in the `alg` header (RFC 7518 and RFC 8037).
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -97,7 +97,7 @@ impl Algorithm {
     }
 }
 
-/// A key that cannot be used.
+/// An error returned if a key is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyError {
@@ -130,13 +130,28 @@ fn pem(label: &str, der: &[u8]) -> String {
     )
 }
 
-/// Whether a signature, the second, belongs to a message.
+/// A function that takes a message and a signature, and returns whether the signature is valid.
 type Checks = dyn Fn(&[u8], &[u8]) -> bool + Send + Sync;
 
-/// Checks the signatures of tokens.
+/// A key that verifies the signatures of tokens.
+///
+/// Each key has exactly one algorithm, and rejects tokens whose header specifies another.
+///
+/// # Examples
+/// ```
+/// use smalti::tickets::{Algorithm, Jwt, SigningKey, VerifyingKey};
+///
+/// // The issuer exports its public key.
+/// let issuer = SigningKey::generate(Algorithm::Es256);
+/// let pem = issuer.verifying_key().to_pem().expect("ES256 has a public key");
+///
+/// // Each node imports it.
+/// let jwt = Jwt::with_key(VerifyingKey::from_pem(&pem)?);
+/// # Ok::<(), smalti::tickets::KeyError>(())
+/// ```
 #[derive(Clone)]
 pub struct VerifyingKey {
-    /// Its name in tokens; `None`: it is tried for all.
+    /// The key id (`kid`). A key without an id is tried for every token.
     id: Option<String>,
     algorithm: String,
     checks: Arc<Checks>,
@@ -156,9 +171,10 @@ impl VerifyingKey {
         }
     }
 
-    /// A key of another algorithm: `checks` says whether a signature, its second argument, belongs to a message.
+    /// Creates a key for a custom algorithm.
     ///
-    /// Never takes tokens that say they are not signed.
+    /// `checks` receives a message and a signature, and returns whether the signature is valid.
+    /// Tokens with the algorithm `none` are always rejected.
     pub fn custom(
         algorithm: impl Into<String>,
         checks: impl Fn(&[u8], &[u8]) -> bool + Send + Sync + 'static,
@@ -236,7 +252,7 @@ impl VerifyingKey {
         Ok(Self::public("RS256", der, checks))
     }
 
-    /// A public key for `EdDSA`: an Ed25519 key, as nodes have them.
+    /// Creates an `EdDSA` key from an Ed25519 public key, which has the same format as a peer id.
     #[must_use]
     pub fn ed_dsa(public: PeerId) -> Self {
         let checks = move |message: &[u8], signature: &[u8]| {
@@ -274,28 +290,34 @@ impl VerifyingKey {
         }
     }
 
-    /// Its name in the header of tokens (`kid`). A token that names a key is checked by those of this name, and of none. Default: none.
+    /// Sets the key id. By default, the key has no id.
+    ///
+    /// A token with a `kid` header is verified only with keys that have this id or no id.
     #[must_use]
     pub fn with_id(mut self, id: impl Into<String>) -> Self {
         self.id = Some(id.into());
         self
     }
 
-    /// The key as a PEM text, which [`from_pem`](Self::from_pem) reads; `None` for one that is secret.
+    /// Returns the public key in the format that [`from_pem`](Self::from_pem) parses, or `None` for
+    /// HMAC and custom keys.
     #[must_use]
     pub fn to_pem(&self) -> Option<String> {
         self.der.as_ref().map(|der| pem("PUBLIC KEY", der))
     }
 
-    /// Whether this key has made the signature. The key decides on the algorithm, and a token that names another one is refused. Otherwise an attacker could sign with the public
-    /// key as if it were an HS256 secret, or claim that the token needs no signature.
+    /// Returns whether this key produced `signature`.
+    ///
+    /// The key determines the algorithm, and a token that specifies another one is rejected.
+    /// Otherwise an attacker could use the public key as an HS256 secret, or claim that the token
+    /// needs no signature.
     pub(super) fn has_signed(&self, algorithm: &str, message: &[u8], signature: &[u8]) -> bool {
         self.algorithm == algorithm
             && !algorithm.eq_ignore_ascii_case("none")
             && (self.checks)(message, signature)
     }
 
-    /// Whether it may have signed a token that names this key.
+    /// Returns whether this key should be tried for a token with the key id `id`.
     pub(super) fn is_meant(&self, id: Option<&str>) -> bool {
         match (&self.id, id) {
             (Some(own), Some(named)) => own == named,
@@ -313,7 +335,16 @@ impl fmt::Debug for VerifyingKey {
     }
 }
 
-/// Signs tokens.
+/// A private key or shared secret that signs tokens.
+///
+/// # Examples
+/// ```
+/// use smalti::tickets::{Algorithm, Jwt, JwtTicketBuilder, SigningKey};
+///
+/// let key = SigningKey::generate(Algorithm::EdDsa).with_id("key-1");
+/// let validator = Jwt::with_key(key.verifying_key());
+/// let issuer = JwtTicketBuilder::new(key);
+/// ```
 #[derive(Clone)]
 pub struct SigningKey {
     id: Option<String>,
@@ -366,7 +397,7 @@ impl SigningKey {
         Ok(Self::new(Secret::Hmac(algorithm, key)))
     }
 
-    /// An Ed25519 key for `EdDSA`.
+    /// Creates an `EdDSA` key from an Ed25519 secret key.
     #[must_use]
     pub fn ed_dsa(key: SecretKey) -> Self {
         Self::new(Secret::EdDsa(Arc::new(key)))
@@ -397,16 +428,16 @@ impl SigningKey {
         Some(Self::new(Secret::Ecdsa(curve, key)))
     }
 
-    /// A new key, drawn from the operating system's randomness.
+    /// Generates a random key.
     ///
     /// # Panics
-    /// Where that gives none.
+    /// Panics if the operating system's random number generator fails.
     #[must_use]
     pub fn generate(algorithm: Algorithm) -> Self {
         let secret = || [random_bytes(), random_bytes()].concat();
         let ecdsa = |curve: &'static Curve| {
             let pkcs8 = EcdsaKeyPair::generate_pkcs8(curve.signing, &SystemRandom::new());
-            let pkcs8 = pkcs8.expect("the operating system has randomness");
+            let pkcs8 = pkcs8.expect("the operating system provides randomness");
             Self::ecdsa(curve, pkcs8.as_ref())
         };
         let key = match algorithm {
@@ -420,7 +451,8 @@ impl SigningKey {
         key.expect("a generated key is valid")
     }
 
-    /// Its name in the header of the tokens that it signs. Default: none.
+    /// Sets the key id, which is written to the `kid` header of signed tokens. By default, the key
+    /// has no id.
     #[must_use]
     pub fn with_id(mut self, id: impl Into<String>) -> Self {
         self.id = Some(id.into());
@@ -443,7 +475,7 @@ impl SigningKey {
         self.id.as_deref()
     }
 
-    /// How it signs.
+    /// Returns the signature algorithm.
     #[must_use]
     pub const fn algorithm(&self) -> Algorithm {
         match self.secret {
@@ -453,10 +485,10 @@ impl SigningKey {
         }
     }
 
-    /// What checks its signatures.
+    /// Returns the key that verifies this key's signatures. It has the same key id.
     ///
     /// # Panics
-    /// Never: the public half of a key is a key.
+    /// Never panics, because the public half of a valid key is always valid.
     #[must_use]
     pub fn verifying_key(&self) -> VerifyingKey {
         let key = match &self.secret {
@@ -481,7 +513,7 @@ impl SigningKey {
             Secret::Hmac(_, key) => hmac::sign(key, message).as_ref().to_vec(),
             Secret::Ecdsa(_, key) => {
                 let signature = key.0.sign(&SystemRandom::new(), message);
-                let signature = signature.expect("the operating system has randomness");
+                let signature = signature.expect("the operating system provides randomness");
                 signature.as_ref().to_vec()
             }
             Secret::EdDsa(key) => key.sign(message).to_bytes().to_vec(),
@@ -495,22 +527,40 @@ impl fmt::Debug for SigningKey {
     }
 }
 
-/// The keys by which tokens are checked. A clone is the same set, and can be changed while it is in use.
+/// A shared set of trusted keys that can be changed while it is in use. Clones refer to the same
+/// set.
 ///
-/// To change the key of those who issue tokens, add the new one here on all nodes, issue tokens with it, and take the old one away once all tokens that it has signed have
-/// expired or were renewed. Nobody is disconnected.
+/// To rotate the issuer's key without disconnecting any peer, add the new key on all nodes and
+/// start issuing tokens with it. Remove the old key after all tokens that it signed have expired or
+/// been renewed.
+///
+/// # Examples
+/// ```
+/// use smalti::tickets::{Algorithm, Jwt, KeySet, SigningKey};
+///
+/// let old = SigningKey::generate(Algorithm::EdDsa);
+/// let keys = KeySet::from(old.verifying_key());
+/// let jwt = Jwt::with_keys(&keys);
+///
+/// // `jwt` now accepts tokens signed by either key.
+/// let new = SigningKey::generate(Algorithm::EdDsa);
+/// keys.add(new.verifying_key());
+///
+/// // After all tokens have been renewed, remove the old key.
+/// keys.replace([new.verifying_key()]);
+/// ```
 #[derive(Clone, Debug)]
 pub struct KeySet(Arc<Keys>);
 
 #[derive(Debug)]
 struct Keys {
     keys: RwLock<Vec<VerifyingKey>>,
-    /// Counts the changes.
+    /// The number of changes to the set.
     changes: watch::Sender<u64>,
 }
 
 impl KeySet {
-    /// These keys.
+    /// Creates a set that contains `keys`.
     #[must_use]
     pub fn new(keys: impl IntoIterator<Item = VerifyingKey>) -> Self {
         Self(Arc::new(Keys {
@@ -519,13 +569,13 @@ impl KeySet {
         }))
     }
 
-    /// Takes these keys in the place of all that are in it. Tickets are judged anew.
+    /// Replaces all keys in the set. Tickets are then validated again.
     pub fn replace(&self, keys: impl IntoIterator<Item = VerifyingKey>) {
         let keys = keys.into_iter().collect();
         self.change(|present| *present = keys);
     }
 
-    /// Adds a key.
+    /// Adds a key. Tickets are then validated again.
     pub fn add(&self, key: VerifyingKey) {
         self.change(|keys| keys.push(key));
     }

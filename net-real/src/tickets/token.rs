@@ -1,7 +1,9 @@
-//! Reads the text of a token: three parts in base64url, of which the first two are JSON (RFC 7515 and 7519).
+//! Parses a JSON Web Token, which has three base64url parts, the first two of which are JSON (RFC
+//! 7515 and RFC 7519).
 //!
-//! Strictly: where readers differ, a token could say one thing to who issues it and another to who checks it. So a name that comes twice, at any depth, is an error, and so
-//! is a claim of the wrong type, which is never taken for one that is absent.
+//! Parsing is strict, because otherwise the issuer and the validator could interpret a token
+//! differently. A duplicate key at any depth is an error. A claim of the wrong type is also an
+//! error, and is never treated as absent.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,19 +20,19 @@ use super::builder::system_time;
 use super::jwt::Jwt;
 use super::keys::VerifyingKey;
 
-/// The longest token, in bytes.
+/// The maximum size of a token, in bytes.
 pub(super) const TOKEN_LEN_MAX: usize = 8 << 10;
 
-/// What a token says of itself.
+/// The header of a token.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Header {
     pub(super) alg: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) typ: Option<String>,
-    /// Names the key.
+    /// The id of the signing key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) kid: Option<String>,
-    /// What whoever reads it has to understand. Here that is nothing.
+    /// The extensions that a validator must understand. None are supported.
     #[serde(default, skip_serializing)]
     crit: Option<IgnoredAny>,
 }
@@ -50,65 +52,65 @@ impl Header {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Claims {
-    /// Who has issued it.
+    /// The issuer.
     #[serde(
         default,
         deserialize_with = "present",
         skip_serializing_if = "Option::is_none"
     )]
     pub iss: Option<String>,
-    /// Whom it speaks of.
+    /// The subject.
     #[serde(
         default,
         deserialize_with = "present",
         skip_serializing_if = "Option::is_none"
     )]
     pub sub: Option<String>,
-    /// Those it is for.
+    /// The audiences.
     #[serde(
         default,
         deserialize_with = "audience",
         skip_serializing_if = "Vec::is_empty"
     )]
     pub aud: Vec<String>,
-    /// Until when it counts, in seconds since 1970.
+    /// The expiration time, in seconds since the Unix epoch.
     #[serde(
         default,
         deserialize_with = "present",
         skip_serializing_if = "Option::is_none"
     )]
     pub exp: Option<f64>,
-    /// Since when it counts.
+    /// The time before which the token is invalid, in seconds since the Unix epoch.
     #[serde(
         default,
         deserialize_with = "present",
         skip_serializing_if = "Option::is_none"
     )]
     pub nbf: Option<f64>,
-    /// When it was issued.
+    /// The issue time, in seconds since the Unix epoch.
     #[serde(
         default,
         deserialize_with = "present",
         skip_serializing_if = "Option::is_none"
     )]
     pub iat: Option<f64>,
-    /// The key that its holder must prove to have.
+    /// The confirmation claim, which identifies the key that the holder must possess.
     #[serde(
         default,
         deserialize_with = "present",
         skip_serializing_if = "Option::is_none"
     )]
     pub cnf: Option<Confirmation>,
-    /// All others.
+    /// All other claims, by name.
     #[serde(flatten)]
     pub other: BTreeMap<String, Value>,
 }
 
-/// The key of a token's holder.
+/// The confirmation claim (`cnf`), which identifies the key of a token's holder.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Confirmation {
-    /// The id of the node.
+    /// The holder's peer id.
     #[serde(
         default,
         deserialize_with = "present",
@@ -117,14 +119,14 @@ pub struct Confirmation {
     pub kid: Option<String>,
 }
 
-/// A claim that is there, and so is not null.
+/// Deserializes a claim that is present, rejecting `null`.
 fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     claim: D,
 ) -> Result<Option<T>, D::Error> {
     T::deserialize(claim).map(Some)
 }
 
-/// One audience, or a list of them.
+/// Deserializes either one audience or a list of audiences.
 fn audience<'de, D: Deserializer<'de>>(claim: D) -> Result<Vec<String>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged)]
@@ -138,41 +140,58 @@ fn audience<'de, D: Deserializer<'de>>(claim: D) -> Result<Vec<String>, D::Error
     })
 }
 
-/// The time that a claim names.
+/// Converts a claim's seconds since the Unix epoch to a `WallTime`.
 pub(super) fn time(seconds: f64) -> WallTime {
-    // Saturates; what is no number is long ago.
+    // The cast saturates, and converts NaN to the epoch.
     WallTime::from_micros((seconds * 1e6) as u64)
 }
 
-/// The text of a token in its parts. Nobody has checked its signature.
+/// A parsed JSON Web Token whose signature has not been verified.
+///
+/// Use [`Jwt`] to validate tokens.
+///
+/// # Examples
+/// ```
+/// use smalti::tickets::{Algorithm, JwtTicketBuilder, SigningKey, Token};
+///
+/// # let peer = smalti::SecretKey::from("node").peer_id();
+/// let key = SigningKey::generate(Algorithm::EdDsa);
+/// let ticket = JwtTicketBuilder::new(key.clone()).issuer("ops").build(&peer);
+///
+/// let token = Token::parse(&ticket.data)?;
+/// assert_eq!(token.claims().iss.as_deref(), Some("ops"));
+/// assert!(token.is_signed_by(&key.verifying_key()));
+/// # Ok::<(), smalti::tickets::InvalidTicket>(())
+/// ```
 #[derive(Clone, Debug, PartialEq)]
 pub struct Token {
     pub(super) header: Header,
     pub(super) claims: Claims,
-    /// The signed part of the text.
+    /// The encoded header and claims, which the signature covers.
     pub(super) signed: String,
     pub(super) signature: Vec<u8>,
 }
 
 impl Token {
-    /// Reads the text of a token.
+    /// Parses a token, ignoring surrounding whitespace. The signature is not verified.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Fails if the token exceeds 8 KiB, does not consist of three base64url parts, or has invalid
+    /// JSON, a duplicate key or a claim of the wrong type.
     pub fn parse(text: &[u8]) -> Result<Self, InvalidTicket> {
         if text.len() > TOKEN_LEN_MAX {
             let why = format!(
-                "the token has {} bytes; {TOKEN_LEN_MAX} are the most",
+                "the token has {} bytes, which exceeds the maximum of {TOKEN_LEN_MAX}",
                 text.len()
             );
             return Err(InvalidTicket::new(why));
         }
         let text = std::str::from_utf8(text).ok().map(str::trim_ascii);
-        let text = text.ok_or(InvalidTicket::new("the token is not text"))?;
+        let text = text.ok_or(InvalidTicket::new("the token is not valid UTF-8"))?;
         let parts: Vec<&str> = text.split('.').collect();
         let [header, claims, signature] = parts[..] else {
             let why = format!(
-                "a token has three parts with dots between them, and this has {}",
+                "a token must have three parts separated by dots, but this has {}",
                 parts.len()
             );
             return Err(InvalidTicket::new(why));
@@ -185,31 +204,31 @@ impl Token {
         })
     }
 
-    /// What it claims.
+    /// Returns the unverified claims.
     #[must_use]
     pub const fn claims(&self) -> &Claims {
         &self.claims
     }
 
-    /// The algorithm that it says it is signed with.
+    /// Returns the algorithm specified in the header (`alg`).
     #[must_use]
     pub fn algorithm(&self) -> &str {
         &self.header.alg
     }
 
-    /// The name of the key that it says it is signed with.
+    /// Returns the key id specified in the header (`kid`).
     #[must_use]
     pub fn key_id(&self) -> Option<&str> {
         self.header.kid.as_deref()
     }
 
-    /// Whether this key has signed it.
+    /// Returns whether the token has a valid signature from `key`.
     #[must_use]
     pub fn is_signed_by(&self, key: &VerifyingKey) -> bool {
         key.has_signed(self.algorithm(), self.signed.as_bytes(), &self.signature)
     }
 
-    /// Whether it has expired, by the operating system's clock.
+    /// Returns whether the token has expired according to the system clock.
     #[must_use]
     pub fn has_expired(&self) -> bool {
         self.claims
@@ -217,15 +236,26 @@ impl Token {
             .is_some_and(|exp| time(exp) <= system_time())
     }
 
-    /// Whether it asks for something to be understood that nobody here does.
+    /// Returns whether the header lists critical extensions, none of which are supported.
     pub(super) const fn is_critical(&self) -> bool {
         self.header.crit.is_some()
     }
 
-    /// The ticket for a token that was issued elsewhere, as its text.
+    /// Creates a ticket from an encoded token that was issued elsewhere. The signature is not
+    /// verified.
     ///
     /// # Errors
-    /// Where it is no token.
+    /// Fails under the same conditions as [`parse`](Self::parse).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use smalti::tickets::Token;
+    ///
+    /// # fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// let text = std::fs::read_to_string("node.jwt")?;
+    /// network.discovery().add_ticket(Token::ticket(&text)?)?;
+    /// # Ok(()) }
+    /// ```
     pub fn ticket(text: &str) -> Result<Ticket, InvalidTicket> {
         let text = text.trim_ascii();
         let token = Self::parse(text.as_bytes())?;
@@ -244,22 +274,22 @@ fn decode(what: &str, text: &str) -> Result<Vec<u8>, InvalidTicket> {
     })
 }
 
-/// Reads a part that is JSON.
+/// Decodes the header or the claims.
 fn part<T: for<'de> Deserialize<'de>>(what: &str, text: &str) -> Result<T, InvalidTicket> {
     let json = decode(what, text)?;
     let read =
         serde_json::from_slice::<Unique>(&json).and_then(|Unique| serde_json::from_slice(&json));
-    read.map_err(|error| InvalidTicket::new(format!("the token's {what} cannot be read: {error}")))
+    read.map_err(|error| InvalidTicket::new(format!("failed to parse the token's {what}: {error}")))
 }
 
-/// The JSON of a part.
+/// Encodes the header or the claims as JSON in base64url.
 pub(super) fn encode(part: &impl Serialize) -> String {
     let json = serde_json::to_vec(part)
-        .expect("claims are JSON: their names are text and their numbers finite");
+        .expect("claims have string keys and finite numbers, so they serialize as JSON");
     URL_SAFE_NO_PAD.encode(json)
 }
 
-/// Any JSON in which no object has a name twice.
+/// A visitor that accepts any JSON in which no object has duplicate keys.
 struct Unique;
 
 impl<'de> Deserialize<'de> for Unique {
@@ -279,7 +309,7 @@ impl<'de> Visitor<'de> for Unique {
         let mut names = std::collections::BTreeSet::new();
         while let Some((name, Self)) = map.next_entry::<String, Self>()? {
             if let Some(name) = names.replace(name) {
-                return Err(A::Error::custom(format!("`{name}` is given twice")));
+                return Err(A::Error::custom(format!("duplicate key `{name}`")));
             }
         }
         Ok(self)
@@ -334,19 +364,19 @@ mod tests {
         let cases = [
             (
                 token(good, r#"{"sub":"a","sub":"b"}"#),
-                "`sub` is given twice",
+                "duplicate key `sub`",
             ),
             (
                 token(good, r#"{"x":[{"y":1,"y":2}]}"#),
-                "`y` is given twice",
+                "duplicate key `y`",
             ),
             (
                 token(r#"{"alg":"none","alg":"HS256"}"#, "{}"),
-                "`alg` is given twice",
+                "duplicate key `alg`",
             ),
             (token(good, r#"{"exp":"tomorrow"}"#), "invalid type: string"),
             (token(good, r#"{"exp":null}"#), "invalid type: null"),
-            (token(good, r#"{"aud":7}"#), "claims cannot be read"),
+            (token(good, r#"{"aud":7}"#), "failed to parse the token's claims"),
             (token(good, r#"{"sub":["a"]}"#), "invalid type: sequence"),
             (token(good, r#"{"cnf":{"kid":7}}"#), "invalid type: integer"),
             (token(good, "{} x"), "trailing"),
@@ -354,7 +384,7 @@ mod tests {
             (format!("{}=", token(good, "{}")), "not base64url"),
             (format!("{}.AAAA", token(good, "{}")), "this has 4"),
             ("AAAA".to_owned(), "this has 1"),
-            ("a".repeat(1 << 20), "8192 are the most"),
+            ("a".repeat(1 << 20), "exceeds the maximum of 8192"),
             (token(good, &"[".repeat(5_000)), "recursion limit"),
         ];
         for (text, expected) in cases {

@@ -1,4 +1,4 @@
-//! Accepting connections: many handshakes at once, none of which holds up the others.
+//! Accepts connections. Handshakes run concurrently, so a slow one does not block the others.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,20 +12,20 @@ use smalti_core::runtime::{BoxFuture, Budget, Connection, Source};
 use super::connection::QuicConnection;
 use super::endpoint::QuicEndpoint;
 
-/// Dialers whose first packet waits to be looked at.
+/// The maximum number of dialers whose first packet is waiting to be processed.
 pub(super) const INCOMING_MAX: usize = 1_024;
 
-/// The bytes that are buffered for each of these dialers.
+/// The maximum number of bytes buffered for each of these dialers.
 pub(super) const INCOMING_BYTES_MAX: u64 = 8 * 1_024;
 
 /// The number of concurrent handshakes from which a dialer must first validate its address with a
 /// Retry packet (RFC 9000, section 8.1). A forged address can therefore never evict a handshake.
 const UNVALIDATED_MAX: usize = 64;
 
-/// What a handshake comes to; `None` where it has failed.
+/// A handshake in progress, which resolves to `None` if it fails.
 type Handshake = BoxFuture<'static, Option<(quinn::Connection, Alpn)>>;
 
-/// The handshakes under way. They go on by themselves; here their ends are waited for.
+/// The handshakes in progress. Quinn drives them, and the acceptor only awaits their results.
 pub(super) struct Acceptor {
     handshakes: tokio::sync::Mutex<FuturesUnordered<Handshake>>,
     /// The handshakes of each validated source. All others count as the source `None`.
@@ -49,7 +49,8 @@ impl Acceptor {
         self.evicted.load(Ordering::Relaxed)
     }
 
-    /// The next connection whose handshake is done; `None` once the endpoint is closed. Cancellation safe.
+    /// Waits for the next completed handshake, or returns `None` once the endpoint is closed. This
+    /// method is cancel safe.
     pub(super) async fn next(&self, endpoint: &QuicEndpoint) -> Option<Arc<dyn Connection>> {
         let mut handshakes = self.handshakes.lock().await;
         let quinn = endpoint.quinn()?;
@@ -74,7 +75,7 @@ impl Acceptor {
     }
 }
 
-/// The end of the next handshake; waits for ever where there is none.
+/// Waits for the next handshake to finish. Never completes if there are no handshakes.
 async fn next_of(
     handshakes: &mut FuturesUnordered<Handshake>,
 ) -> Option<(quinn::Connection, Alpn)> {
@@ -95,14 +96,14 @@ fn begin(
     let source = incoming.remote_address_validated().then(|| address.into());
     if source.is_none() && handshakes.len() >= UNVALIDATED_MAX {
         if let Err(error) = incoming.retry() {
-            tracing::debug!(%address, %error, "dialer refused");
+            tracing::debug!(%address, %error, "failed to send a Retry packet");
         }
         return;
     }
     let connecting = match endpoint.accept_incoming(incoming) {
         Ok(connecting) => connecting,
         Err(error) => {
-            tracing::debug!(%address, %error, "dialer refused");
+            tracing::debug!(%address, %error, "failed to accept a connection");
             return;
         }
     };

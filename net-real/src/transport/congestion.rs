@@ -1,9 +1,9 @@
-//! Congestion control (CUBIC, RFC 9438) that steps aside when a connection is closed.
+//! Congestion control (CUBIC, RFC 9438) that is bypassed when a connection closes.
 //!
-//! Quinn holds back even the frame that closes a connection while the congestion window is full and data
-//! waits behind it, and once a connection is closed no acknowledgement opens the window any more. A sender at
-//! full speed could then never tell its peer that it goes, or why. Closing therefore opens the window first:
-//! one packet is all that still leaves.
+//! Quinn holds back even the `CONNECTION_CLOSE` frame while the congestion window is full and data
+//! is queued. Once a connection is closed, acknowledgements no longer open the window. A sender at
+//! full speed could therefore never notify its peer that it is closing, or why. Closing opens the
+//! window first, after which only one more packet is sent.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use std::time::Instant;
 use quinn::congestion::{Controller, ControllerFactory, CubicConfig};
 use quinn_proto::RttEstimator;
 
-/// The window of a connection that closes, in bytes: beyond all that can be in flight, and so great that
-/// quinn does not pace.
+/// The window of a closing connection, in bytes. It exceeds any amount that can be in flight, and
+/// is large enough to disable quinn's pacing.
 const OPEN_WINDOW: u64 = 1 << 40;
 
-/// Makes the controllers of an endpoint's connections.
+/// Creates the congestion controllers of an endpoint's connections.
 #[derive(Debug)]
 pub(super) struct YieldingCubicConfig {
     pub(super) cubic: Arc<CubicConfig>,
@@ -35,7 +35,7 @@ impl ControllerFactory for YieldingCubicConfig {
     }
 }
 
-/// The controller of one path of a connection. A clone yields together with it.
+/// The congestion controller of one path of a connection. Clones share the closing flags.
 struct YieldingCubic {
     cubic: Box<dyn Controller>,
     closes: Arc<AtomicBool>,

@@ -21,10 +21,11 @@ use super::error::{LocalClose, var_int};
 use super::identity::peer_of_chain;
 use super::stream::{QuicRecvStream, QuicSendStream};
 
-/// A path may be so many times slower than its congestion window says at one moment: the window swings, and lost packets are sent again.
+/// The factor by which a path may be slower than its current congestion window suggests. The window
+/// fluctuates, and lost packets are retransmitted.
 const DRAIN_MARGIN: u32 = 3;
 
-/// A QUIC connection whose handshake is done.
+/// A QUIC connection whose handshake is complete.
 pub(super) struct QuicConnection {
     inner: quinn::Connection,
     peer: PeerId,
@@ -37,19 +38,20 @@ pub(super) struct QuicConnection {
     streams_permitted: AtomicU32,
     streams_at_first: u32,
     streams_max: u32,
-    /// Bytes that were written and are not acknowledged, at most.
+    /// The maximum number of written but unacknowledged bytes.
     send_window: u32,
     /// The receive window after the admission, in bytes.
     receive_window: Mutex<u64>,
     stream_window: u32,
 }
 
-/// Counts open stream halves by its references.
+/// Counts open stream halves using the reference count of its `Arc`.
 #[derive(Debug)]
 pub(super) struct HalfCounter;
 
 impl QuicConnection {
-    /// `None` where the handshake has not given the peer's key, which the verifiers rule out.
+    /// Wraps an established connection. Returns `None` if the handshake did not provide the peer's
+    /// key, which the TLS verifiers prevent.
     pub(super) fn new(
         inner: quinn::Connection,
         protocol: Alpn,
@@ -92,10 +94,10 @@ impl QuicConnection {
         )
     }
 
-    /// Permits twice as many streams once half of those permitted are open.
+    /// Doubles the peer's stream limit once half of the permitted streams are open.
     fn permit_more_streams(&self) {
         let permitted = self.streams_permitted.load(Ordering::Relaxed);
-        // Two for each stream, and the connection's own.
+        // Each stream holds two references, and the connection holds one.
         let halves = Arc::strong_count(&self.accepted) - 1;
         let more = permitted.saturating_mul(2).min(self.streams_max);
         if halves < permitted as usize || more == permitted {
@@ -160,7 +162,8 @@ impl Connection for QuicConnection {
     }
 
     fn drain_time(&self) -> Duration {
-        // Quinn makes room only when a whole write is acknowledged, and sends the writes of all streams in turn.
+        // Quinn frees buffer space only when a whole write is acknowledged, and sends the writes of
+        // all streams round-robin.
         let path = self.inner.stats().path;
         let round_trips = u64::from(self.send_window).div_ceil(path.cwnd.max(1));
         path.rtt
@@ -239,7 +242,7 @@ impl Connection for QuicConnection {
         {
             Ok(()) => Ok(output),
             Err(_) => Err(self.close_reason().unwrap_or_else(|| {
-                ConnectionError::Transport("the session exports no keying material".into())
+                ConnectionError::Transport("failed to export keying material".into())
             })),
         }
     }
@@ -261,7 +264,7 @@ impl Connection for QuicConnection {
     }
 }
 
-/// An IPv4 address as such, also where the socket takes both families and sees it mapped into IPv6.
+/// Converts an IPv4-mapped IPv6 address, as reported by a dual-stack socket, to plain IPv4.
 pub(super) fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }

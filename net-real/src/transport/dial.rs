@@ -1,5 +1,5 @@
-//! Dialling a peer at several addresses: one after the other, a little apart, and the first that answers
-//! rightly wins (after RFC 8305, "happy eyeballs").
+//! Dials a peer at several addresses with staggered attempts. The first successful handshake wins
+//! (after RFC 8305, "Happy Eyeballs").
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -26,7 +26,7 @@ type Attempt = BoxFuture<
     ),
 >;
 
-/// Connects to `peer`, see [`Endpoint::dial`](smalti_core::runtime::Endpoint::dial).
+/// Connects to `peer`. See [`Endpoint::dial`](smalti_core::runtime::Endpoint::dial).
 pub(super) async fn dial(
     endpoint: &QuicEndpoint,
     peer: Option<PeerId>,
@@ -53,7 +53,7 @@ pub(super) async fn dial(
     let mut attempts: FuturesUnordered<Attempt> = FuturesUnordered::new();
     let mut timeout = pin!(endpoint.sleep(endpoint.tuning.handshake_timeout));
     loop {
-        // The first round begins an attempt, and so does each that follows a failure or a wait.
+        // Each iteration starts one attempt, initially and after each failure or stagger delay.
         while let Some(address) = waiting.pop_front() {
             match endpoint.connect(&quinn, &client, address, &name) {
                 Ok(connecting) => {
@@ -63,7 +63,7 @@ pub(super) async fn dial(
                 Err(quinn::ConnectError::EndpointStopping) => {
                     return Err(DialError::EndpointClosed);
                 }
-                // An IPv6 address where there is only IPv4, say: as unreachable as any.
+                // For example, an IPv6 address on an IPv4-only socket. Treat it as unreachable.
                 Err(error) => tracing::debug!(?peer, %address, %error, "address skipped"),
             }
         }
@@ -83,7 +83,8 @@ pub(super) async fn dial(
                         _ => {}
                     }
                 }
-                // Nothing is under way and, since each round begins what there is, nothing left.
+                // No attempt is in progress. No address remains either, because each iteration
+                // starts an attempt if it can.
                 None => return Err(failure),
             },
             () = timeout.as_mut() => return Err(failure),
@@ -92,7 +93,8 @@ pub(super) async fn dial(
     }
 }
 
-/// What can be dialled of `addresses`: each once, in their order, a bounded number.
+/// Returns the dialable addresses in their original order, without duplicates and limited to
+/// `ADDRESSES_MAX`.
 fn dialable(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let mut dialable = Vec::new();
     for address in addresses.into_iter().map(canonical) {
@@ -105,7 +107,7 @@ fn dialable(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     dialable
 }
 
-/// Waits until it is time for the next address, for ever where there is none.
+/// Waits for the stagger delay, or forever if there are no more addresses.
 async fn stagger(endpoint: &QuicEndpoint, more: bool) {
     if more {
         endpoint.sleep(endpoint.tuning.dial_stagger).await;
@@ -114,7 +116,7 @@ async fn stagger(endpoint: &QuicEndpoint, more: bool) {
     }
 }
 
-/// What a failed attempt says about the dial; `None` where nobody has answered.
+/// Converts a failed attempt to a dial error. Returns `None` if the attempt timed out.
 fn dial_error(
     endpoint: &QuicEndpoint,
     peer: Option<PeerId>,
@@ -123,7 +125,8 @@ fn dial_error(
     error: quinn::ConnectionError,
 ) -> Option<DialError> {
     match Alert::of(&error) {
-        // Only the verifier of this node sends these two: the key is another, or is not held.
+        // Only this node's verifier sends these alerts. The peer presented another key, or failed
+        // to prove that it holds the key.
         Some(Alert::Sent(Alert::ACCESS_DENIED | Alert::DECRYPT_ERROR)) if let Some(peer) = peer => {
             return Some(DialError::WrongPeer { peer, address });
         }
@@ -142,7 +145,7 @@ fn dial_error(
     }
 }
 
-/// Which of two failures, at two addresses, tells more.
+/// Ranks an error by how informative it is, to choose among the failures at several addresses.
 fn weight(error: &DialError) -> u8 {
     match error {
         DialError::WrongAlpn { .. } => 3,

@@ -1,4 +1,4 @@
-//! An endpoint: made of its parts, named by its addresses, closed with a code.
+//! Construction, addresses and shutdown of a QUIC endpoint.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,25 +29,29 @@ use super::tls::{ConfigurationError, Tls};
 use super::tuning::{Place, Tuning, UDP_PAYLOAD_LEN_MAX};
 use super::ways::WaySocket;
 
-/// Connection ids have 8 bytes: enough that none is met twice, and short in every packet.
+/// The length of a connection id, in bytes. Eight bytes avoid collisions and add little to each
+/// packet.
 const CONNECTION_ID_LEN: usize = 8;
 
-/// How often the machine's interfaces are looked at, where the socket is bound to all of them. It costs
-/// about 50 microseconds.
+/// The interval at which the interfaces are polled if the socket is bound to all of them. A poll
+/// takes about 50 microseconds.
 const INTERFACE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// All that an endpoint needs of the world.
+/// The dependencies of a [`QuicEndpoint`] on its environment.
 pub struct EndpointParts {
-    /// Ciphers, key exchange, signatures, and through `secure_random` all randomness: connection ids, tokens
-    /// and the order of transport parameters are drawn from it too.
+    /// The ciphers, key exchange and signature algorithms.
+    ///
+    /// Its `secure_random` is the source of all randomness, including connection ids, tokens and
+    /// the order of transport parameters.
     pub crypto: Arc<CryptoProvider>,
-    /// The wall clock, by which address tokens expire.
+    /// The wall clock, which determines when address validation tokens expire.
     pub time: Arc<dyn TimeProvider>,
     /// Timers, tasks, and the monotonic clock of the protocol.
     pub runtime: Arc<dyn quinn::Runtime>,
     /// The bound socket.
     pub socket: Arc<dyn quinn::AsyncUdpSocket>,
-    /// Lists the addresses of the machine's interfaces. Asked only where the socket is bound to all of them.
+    /// Returns the addresses of the host's interfaces. Called only if the socket is bound to all
+    /// interfaces.
     pub interfaces: Arc<dyn Fn() -> Vec<IpAddr> + Send + Sync>,
     /// Limits and timeouts.
     pub tuning: Tuning,
@@ -62,36 +66,38 @@ impl fmt::Debug for EndpointParts {
     }
 }
 
-/// A QUIC endpoint: one socket that listens and dials, for all protocols.
+/// A QUIC endpoint, which listens and dials on one socket for all protocols.
 pub struct QuicEndpoint {
-    /// Taken when the endpoint is closed: the socket is free once nothing holds it.
+    /// `None` once the endpoint is closed. The socket is freed when its last reference is dropped.
     quinn: Mutex<Option<quinn::Endpoint>>,
     pub(super) socket: Arc<SharedSocket>,
-    /// Beneath that, which keeps it as long as the endpoint is open.
+    /// The socket beneath `socket`, which keeps it alive while the endpoint is open.
     ways: Weak<WaySocket>,
     pub(super) runtime: Arc<dyn quinn::Runtime>,
     pub(super) interfaces: Arc<dyn Fn() -> Vec<IpAddr> + Send + Sync>,
     pub(super) watch: Mutex<AddressWatch>,
     pub(super) tuning: Tuning,
     pub(super) tls: Tls,
-    /// The settings for each place, without and with the restrictions before admission.
+    /// The transport settings by peer location and by whether connections are restricted until
+    /// admission.
     transports: BTreeMap<(Place, bool), Arc<quinn::TransportConfig>>,
-    /// How dialers from each place are accepted; empty where nobody is.
+    /// The server settings, with the same keys as `transports`. Empty if the endpoint only dials.
     servers: BTreeMap<(Place, bool), Arc<quinn::ServerConfig>>,
     requires_admission: AtomicBool,
-    /// One for each protocol that was dialled.
+    /// The client settings of each protocol that has been dialled.
     clients: Mutex<BTreeMap<Alpn, quinn::ClientConfig>>,
     pub(super) protocols: Vec<Alpn>,
     acceptor: Acceptor,
-    /// With which code the endpoint was closed.
+    /// The code with which the endpoint was closed.
     pub(super) close_code: Arc<OnceLock<CloseCode>>,
-    /// Opens the congestion windows of all connections.
+    /// Set on close to open the congestion windows of all connections.
     closes: Arc<AtomicBool>,
     /// Held while closing, so that a second call waits for the first.
     closing: tokio::sync::Mutex<()>,
 }
 
-/// What [`Endpoint::addresses_changed`] compares with, kept so that an abandoned wait loses nothing.
+/// The state of [`Endpoint::addresses_changed`], stored here so that a cancelled wait misses no
+/// change.
 #[derive(Debug)]
 pub(super) struct AddressWatch {
     known: Vec<SocketAddr>,
@@ -99,11 +105,14 @@ pub(super) struct AddressWatch {
 }
 
 impl QuicEndpoint {
-    /// Puts an endpoint together, which proves `secret_key` and takes connections for `protocols`. Without
-    /// protocols it only dials.
+    /// Creates an endpoint that authenticates with `secret_key` and accepts connections for
+    /// `protocols`.
+    ///
+    /// If `protocols` is empty, the endpoint only dials.
     ///
     /// # Errors
-    /// [`BindError::Configuration`] where the parts do not fit together.
+    /// Returns [`BindError::Configuration`] if the parts are unusable, for example because the
+    /// crypto provider lacks a required algorithm or a [`Tuning`] value is out of range.
     pub fn new(
         parts: EndpointParts,
         secret_key: &SecretKey,
@@ -143,7 +152,7 @@ impl QuicEndpoint {
                 .time_source(Arc::new(Tokens(tls.time.clone())))
                 .max_incoming(super::accept::INCOMING_MAX)
                 .incoming_buffer_size(super::accept::INCOMING_BYTES_MAX)
-                // A client that moves to another address keeps its connections.
+                // A client whose address changes keeps its connections.
                 .migration(true);
             Some(server)
         };
@@ -187,17 +196,19 @@ impl QuicEndpoint {
         }))
     }
 
-    /// Quinn's own endpoint, for measurements beside bare quinn; `None` once this one is closed. While it is
-    /// held, the socket stays.
+    /// Returns the underlying quinn endpoint, or `None` if this endpoint is closed.
+    ///
+    /// This is intended for benchmarks against raw quinn. The socket stays open while the returned
+    /// value is held.
     #[must_use]
     pub fn quinn(&self) -> Option<quinn::Endpoint> {
         lock(&self.quinn).clone()
     }
 
-    /// Dials with bare quinn under the same settings, for measurements beside it.
+    /// Starts a raw quinn connection with this endpoint's settings, for benchmarks.
     ///
     /// # Errors
-    /// [`quinn::ConnectError`] where quinn does not even try, or this endpoint is closed.
+    /// Fails if quinn cannot start the attempt, or if this endpoint is closed.
     pub fn connect_quinn(
         &self,
         peer: PeerId,
@@ -211,7 +222,7 @@ impl QuicEndpoint {
         self.connect(&quinn, &client, address, &pinned_name(Some(peer)))
     }
 
-    /// Begins a connection as `client` says, with packets as long as the way to `address` takes.
+    /// Starts a connection using `client` and the MTU limit for `address`.
     pub(super) fn connect(
         &self,
         quinn: &quinn::Endpoint,
@@ -224,7 +235,7 @@ impl QuicEndpoint {
         quinn.connect_with(client, address, name)
     }
 
-    /// Accepts a dialer, with packets as long as the way to it takes.
+    /// Accepts a dialer, using the MTU limit for its address.
     pub(super) fn accept_incoming(
         &self,
         incoming: quinn::Incoming,
@@ -248,7 +259,8 @@ impl QuicEndpoint {
         self.requires_admission.load(Ordering::Relaxed)
     }
 
-    /// Where `address` is: the operating system leads what is sent to an address of its own by loopback.
+    /// Classifies `address`. The operating system routes packets to any of the host's own addresses
+    /// over loopback.
     fn place_of(&self, address: SocketAddr) -> Place {
         if is_made_up(&address) {
             return Place::Relayed;
@@ -262,7 +274,7 @@ impl QuicEndpoint {
         }
     }
 
-    /// How to dial for `protocol`.
+    /// Returns the client settings for `protocol`.
     pub(super) fn client(&self, protocol: Alpn) -> Result<quinn::ClientConfig, ConfigurationError> {
         let mut clients = lock(&self.clients);
         if let Some(client) = clients.get(&protocol) {
@@ -275,7 +287,7 @@ impl QuicEndpoint {
         Ok(client)
     }
 
-    /// Completes after `duration`, by the endpoint's own clock.
+    /// Completes after `duration` on the endpoint's clock.
     pub(super) fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send + 'static {
         self.sleep_until(self.runtime.now() + duration)
     }
@@ -285,7 +297,7 @@ impl QuicEndpoint {
         std::future::poll_fn(move |cx| timer.as_mut().poll(cx))
     }
 
-    /// The addresses, where they are not those that the watch knows.
+    /// Updates the known addresses, and returns whether they changed.
     fn changed_addresses(&self) -> bool {
         let addresses = self.addresses();
         let mut watch = lock(&self.watch);
@@ -293,7 +305,7 @@ impl QuicEndpoint {
         if watch.known == addresses {
             return false;
         }
-        tracing::debug!(?addresses, "the addresses of this node have changed");
+        tracing::debug!(?addresses, "local addresses changed");
         watch.known = addresses;
         true
     }
@@ -366,7 +378,7 @@ impl Endpoint for QuicEndpoint {
             let Some(quinn) = lock(&self.quinn).take() else {
                 return;
             };
-            // Also where this future is dropped while it waits.
+            // Releases the socket even if this future is cancelled while it waits.
             let _release = Release(&self.socket);
             let _ = self.close_code.set(code);
             self.closes.store(true, Ordering::Relaxed);
@@ -414,8 +426,9 @@ fn endpoint_config(
     tls: &Tls,
     secret_key: &SecretKey,
 ) -> Result<quinn::EndpointConfig, quinn::ConfigError> {
-    // It follows from the identity, so that a node can reset the connections of its former life, and its
-    // peers learn of the restart at once instead of at the idle timeout.
+    // The key is derived from the node's identity, so a restarted node can reset the connections of
+    // its previous run. Its peers then detect the restart immediately instead of at the idle
+    // timeout.
     let reset_key = Digest::of("quic stateless reset", &[secret_key.as_bytes()]);
     let reset_key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, reset_key.as_bytes());
     let random = tls.crypto.secure_random;
@@ -425,20 +438,20 @@ fn endpoint_config(
     config
         .rng_seed(Some(seed))
         .cid_generator(move || Box::new(ConnectionIds(random)))
-        // By this bit packets of QUIC are told from those that ways need beside them.
+        // The fixed bit distinguishes QUIC packets from the packets of relayed paths.
         .grease_quic_bit(false)
         .max_udp_payload_size(UDP_PAYLOAD_LEN_MAX)?;
     Ok(config)
 }
 
-/// Fills `bytes` with randomness.
+/// Fills `bytes` with random data.
 ///
 /// # Panics
-/// Where the operating system gives none: nothing secure can go on then.
+/// Panics if the random number generator fails, because the node cannot continue securely.
 fn fill(random: &dyn SecureRandom, bytes: &mut [u8]) {
     random
         .fill(bytes)
-        .expect("the operating system has randomness");
+        .expect("the operating system provides randomness");
 }
 
 fn connection_id(random: &dyn SecureRandom) -> ConnectionId {
@@ -447,7 +460,8 @@ fn connection_id(random: &dyn SecureRandom) -> ConnectionId {
     ConnectionId::new(&bytes)
 }
 
-/// Draws connection ids from the crypto provider; quinn's own generators draw from the operating system.
+/// Generates connection ids using the crypto provider. Quinn's own generators use the operating
+/// system directly.
 struct ConnectionIds(&'static dyn SecureRandom);
 
 impl ConnectionIdGenerator for ConnectionIds {
@@ -464,7 +478,7 @@ impl ConnectionIdGenerator for ConnectionIds {
     }
 }
 
-/// The wall clock of address tokens.
+/// The wall clock for address validation tokens.
 struct Tokens(Arc<dyn TimeProvider>);
 
 impl quinn::TimeSource for Tokens {

@@ -1,4 +1,4 @@
-//! From QUIC's errors to the transport's.
+//! Converts quinn's errors to the transport's errors.
 
 use std::sync::{Arc, OnceLock};
 
@@ -9,13 +9,13 @@ use smalti_core::runtime::{ConnectionError, StreamError};
 
 use super::congestion::yield_to_close;
 
-/// The longest reason of a peer that is kept, in bytes.
+/// The maximum length of a peer's close reason, in bytes. Longer reasons are truncated.
 const REASON_LEN_MAX: usize = 256;
 
-/// With which code this node has closed a connection; quinn itself does not keep it.
+/// The code with which this node closed a connection, which quinn does not retain.
 ///
-/// The handles of a connection and of its streams share one. When the last of them goes, so does the
-/// connection.
+/// The handles of a connection and of its streams share one instance. The connection closes when
+/// the last handle is dropped.
 #[derive(Debug)]
 pub(super) struct LocalClose {
     code: OnceLock<CloseCode>,
@@ -24,7 +24,7 @@ pub(super) struct LocalClose {
 }
 
 impl LocalClose {
-    /// `connection` is there once its handshake is done.
+    /// Creates the shared state. `connection` is `None` if the handshake has not completed.
     pub(super) fn new(
         endpoint: Arc<OnceLock<CloseCode>>,
         connection: Option<quinn::Connection>,
@@ -36,7 +36,7 @@ impl LocalClose {
         })
     }
 
-    /// Remembers `code`; the first counts.
+    /// Records `code`, unless a code has already been recorded.
     pub(super) fn set(&self, code: CloseCode) {
         let _ = self.code.set(code);
     }
@@ -71,7 +71,7 @@ impl LocalClose {
         match error {
             quinn::WriteError::Stopped(code) => StreamError::Stopped(close_code(code)),
             quinn::WriteError::ConnectionLost(error) => self.connection_error(error).into(),
-            // Without early data, the peer cannot refuse it.
+            // Early data is disabled, so `ZeroRttRejected` cannot occur.
             quinn::WriteError::ClosedStream | quinn::WriteError::ZeroRttRejected => {
                 StreamError::Closed
             }
@@ -104,7 +104,7 @@ impl Drop for LocalClose {
     }
 }
 
-/// A code on the wire. One above all that we can name becomes the greatest of them.
+/// Converts a wire code to a `CloseCode`, saturating at `u32::MAX`.
 pub(super) fn close_code(code: VarInt) -> CloseCode {
     CloseCode::from_u32(u32::try_from(code.into_inner()).unwrap_or(u32::MAX))
 }
@@ -117,21 +117,21 @@ fn reason(bytes: &[u8]) -> Arc<str> {
     text::escape_within(&String::from_utf8_lossy(bytes), REASON_LEN_MAX).into()
 }
 
-/// The TLS alert that a handshake ended with, where it ended with one (RFC 9001, section 4.8).
+/// The TLS alert that ended a handshake (RFC 9001, section 4.8).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Alert {
-    /// This node has refused the peer.
+    /// This node rejected the peer.
     Sent(u8),
-    /// The peer has refused this node.
+    /// The peer rejected this node.
     Received(u8),
 }
 
 impl Alert {
-    /// The peer's certificate, here its key, is not acceptable.
+    /// The peer's certificate, which here is its raw key, is not acceptable.
     pub(super) const ACCESS_DENIED: u8 = 49;
-    /// The peer's signature does not belong to its key.
+    /// The peer's signature does not match its key.
     pub(super) const DECRYPT_ERROR: u8 = 51;
-    /// The two have no protocol in common.
+    /// The two nodes have no protocol in common.
     pub(super) const NO_APPLICATION_PROTOCOL: u8 = 120;
 
     pub(super) fn of(error: &quinn::ConnectionError) -> Option<Self> {

@@ -1,4 +1,4 @@
-//! What an endpoint makes of an Ethernet, by a socket that pretends to be on one.
+//! Tests of MTU discovery and address announcement, using a socket that emulates Ethernet.
 
 use std::fmt;
 use std::io::{self, IoSliceMut};
@@ -20,14 +20,14 @@ use crate::quic_runtime::crypto_provider;
 
 const PROTOCOL: Alpn = Alpn::new("/test/1");
 
-/// The UDP payload that a frame of 1,500 bytes takes with IPv4.
+/// The maximum UDP payload in a 1,500-byte frame with IPv4.
 const PAYLOAD_LEN_MAX: usize = 1_472;
 
-/// Where everybody else is, as far as the endpoint can see.
+/// The address at which all peers appear to the endpoint.
 const OTHERS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 
-/// A socket on loopback that looks as if it were bound to all interfaces, with all others on another machine, which sends to
-/// `ours`. Longer packets than Ethernet takes are lost.
+/// A loopback socket that appears to be bound to all interfaces. All packets appear to be sent from
+/// another host to `ours`. Packets that exceed the Ethernet MTU are dropped.
 struct Ethernet {
     inner: Arc<dyn AsyncUdpSocket>,
     ours: IpAddr,
@@ -83,7 +83,7 @@ impl AsyncUdpSocket for Ethernet {
     }
 }
 
-/// The bridges of a machine with many containers, and behind them the interface that leads elsewhere.
+/// Returns the addresses of many container bridges, followed by that of the external interface.
 fn interfaces(ours: IpAddr) -> Vec<IpAddr> {
     let bridges = (17..37).map(|n| Ipv4Addr::new(172, n, 0, 1).into());
     bridges.chain([ours]).collect()
@@ -112,7 +112,7 @@ fn port_of(endpoint: &QuicEndpoint) -> u16 {
     endpoint.addresses()[0].port()
 }
 
-/// Sends until packets are as long as `expected`, each way.
+/// Exchanges datagrams until the MTU reaches `expected` in both directions.
 async fn grows_to(a: &QuicEndpoint, b: &QuicEndpoint, address: SocketAddr, expected: u16) {
     let connecting = a.connect_quinn(SecretKey::from("b").peer_id(), address, PROTOCOL);
     let quinn = b.quinn().unwrap();
@@ -160,7 +160,7 @@ async fn the_address_at_which_others_reach_a_node_is_announced_first() {
     let ours = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 2));
     let (a, b) = (bind("a", Some(ours)), bind("b", Some(ours)));
     let address = SocketAddr::from((ours, port_of(&a)));
-    assert!(!a.addresses().contains(&address), "it is one of too many");
+    assert!(!a.addresses().contains(&address), "the address should be omitted because there are too many");
     let changed = a.addresses_changed();
     let b_at = vec![(OTHERS, port_of(&b)).into()];
     let dial = a.dial(Some(SecretKey::from("b").peer_id()), b_at, PROTOCOL);

@@ -1,4 +1,4 @@
-//! Node identities in TLS: raw Ed25519 public keys (RFC 7250) on both sides.
+//! Node identities in TLS, using raw Ed25519 public keys (RFC 7250) on both sides.
 
 use std::sync::Arc;
 
@@ -17,13 +17,13 @@ use rustls::{
 };
 use smalti_base::id::{PeerId, SecretKey};
 
-/// A PKCS#8 version 1 wrapping of an Ed25519 seed (RFC 8410, section 7) is this prefix, then the seed.
+/// The bytes that precede an Ed25519 seed in its PKCS #8 version 1 encoding (RFC 8410, section 7).
 const PKCS8_PREFIX: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
 ];
 
-/// The public key as TLS presents it: with raw keys, the "certificate chain" is one entry that holds the
-/// SubjectPublicKeyInfo.
+/// Returns the node's key in the form that TLS presents. With raw keys, the "certificate chain" has
+/// one entry, which is the `SubjectPublicKeyInfo`.
 pub(super) fn certified_key(
     provider: &CryptoProvider,
     secret_key: &SecretKey,
@@ -42,7 +42,7 @@ pub(super) fn certified_key(
     Ok(Arc::new(CertifiedKey::new(chain, key)))
 }
 
-/// The peer that a presented chain names; `None` where it is not exactly one raw Ed25519 key.
+/// Returns the peer that `chain` identifies, or `None` unless it is exactly one raw Ed25519 key.
 pub(super) fn peer_of_chain(chain: &[CertificateDer<'_>]) -> Option<PeerId> {
     match chain {
         [key] => peer_of_key(key),
@@ -53,16 +53,16 @@ pub(super) fn peer_of_chain(chain: &[CertificateDer<'_>]) -> Option<PeerId> {
 fn peer_of_key(spki: &CertificateDer<'_>) -> Option<PeerId> {
     let start = spki.len().checked_sub(32)?;
     let key: [u8; 32] = spki[start..].try_into().ok()?;
-    // Compared as a whole, so that no other encoding of the same key passes.
+    // Compare the whole encoding, so that alternative encodings of the same key are rejected.
     (public_key_to_spki(&alg_id::ED25519, key).as_ref() == spki.as_ref())
         .then_some(PeerId::from_bytes(key))
 }
 
-/// The server name under which `peer` is dialled, or whoever answers.
+/// Returns the TLS server name for dialling `peer`, or any peer if it is `None`.
 ///
-/// It carries the expected key to the verifier, so that one client configuration serves all peers, and it
-/// never reaches the wire, because SNI is off. A label holds 63 bytes at most, hence two; the last one must
-/// not be all digits.
+/// The name carries the expected key to the verifier, so one client configuration serves all
+/// peers. It is never sent, because SNI is disabled. The key is split across two labels because a
+/// label has at most 63 bytes. A suffix follows because the last label must not be all digits.
 pub(super) fn pinned_name(peer: Option<PeerId>) -> String {
     let Some(peer) = peer else {
         return ANYBODY.to_owned();
@@ -72,14 +72,15 @@ pub(super) fn pinned_name(peer: Option<PeerId>) -> String {
     format!("{first}.{second}.peer")
 }
 
-/// The name under which whoever answers is dialled. No peer has it: theirs have two labels of 32 digits.
+/// The server name that accepts any peer. It cannot collide with a peer's name, which has two
+/// 32-digit labels.
 const ANYBODY: &str = "any.peer";
 
 /// Verifies the raw keys of both sides.
 ///
-/// The server's must be the one that the dialer asked for, if it asked for one. The client's may be any: who is admitted is
-/// decided by what follows the handshake. Either side proves possession of its key by the signature of its
-/// TLS 1.3 `CertificateVerify`.
+/// The server's key must be the one that the dialer expects, if it expects one. Any client key is
+/// accepted, because admission is decided after the handshake. Each side proves possession of its
+/// key with the signature in its TLS 1.3 `CertificateVerify` message.
 #[derive(Debug)]
 pub(super) struct RawKeyVerifier {
     algorithms: WebPkiSupportedAlgorithms,
@@ -103,7 +104,7 @@ impl RawKeyVerifier {
     }
 }
 
-/// Becomes the TLS alert `access_denied`.
+/// Returns the error that rustls sends as the TLS alert `access_denied`.
 fn refused() -> TlsError {
     CertificateError::ApplicationVerificationFailure.into()
 }

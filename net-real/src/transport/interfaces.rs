@@ -1,18 +1,18 @@
-//! Under which addresses a socket can be reached.
+//! Determines the addresses at which a socket is reachable.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
-/// The most addresses that an endpoint names, and that a dial tries.
+/// The maximum number of addresses that an endpoint announces and that a dial tries.
 pub(super) const ADDRESSES_MAX: usize = 16;
 
-/// How the names of interfaces begin that lead to containers and virtual machines on this machine.
+/// The name prefixes of interfaces that lead to local containers and virtual machines.
 const BRIDGES: [&str; 12] = [
     "docker", "podman", "br-", "bridge", "virbr", "veth", "cni", "cali", "flannel", "lxc", "vmnet",
     "vboxnet",
 ];
 
-/// The addresses of the machine's interfaces that are up: first those that the default routes lead by, last those of
-/// bridges to containers.
+/// Returns the addresses of the interfaces that are up. Those of the default routes come first, and
+/// those of container bridges come last.
 pub(crate) fn interface_addresses() -> Vec<IpAddr> {
     match if_addrs::get_if_addrs() {
         Ok(mut interfaces) => {
@@ -41,20 +41,20 @@ pub(crate) fn interface_addresses() -> Vec<IpAddr> {
     }
 }
 
-/// The address from which packets to `elsewhere` are sent; `None` where no route leads there. Nothing is sent: the
-/// operating system chooses the address when a socket is connected.
+/// Returns the source address for packets to `elsewhere`, or `None` if there is no route. No packet
+/// is sent, because the operating system chooses the address when the socket is connected.
 fn source_to(any: IpAddr, elsewhere: IpAddr) -> Option<IpAddr> {
     let socket = UdpSocket::bind((any, 0)).ok()?;
     socket.connect((elsewhere, 9)).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }
 
-/// The addresses at which a socket bound to `bound` can be reached from elsewhere, best first, given those of
-/// the machine's interfaces and those at which packets of others have arrived.
+/// Returns the addresses at which peers can reach a socket bound to `bound`, best first. `in_use`
+/// lists the local addresses at which packets have arrived.
 ///
-/// A specific address stands for itself. For an unspecified one, other nodes on this machine reach the
-/// interfaces' addresses as well as nodes on the network do, so loopback, which means somebody else to every
-/// other machine, is named only where there is nothing else.
+/// A specific address is returned unchanged. An unspecified address expands to the addresses in
+/// `interfaces`, which both local and remote nodes can reach. Loopback refers to a different host
+/// on every other machine, so it is included only if there is no other address.
 pub(super) fn reachable(
     bound: SocketAddr,
     interfaces: &[IpAddr],
@@ -74,11 +74,11 @@ pub(super) fn reachable(
             ranked.push((rank, *ip));
         }
     }
-    // Stable: within a rank, the order of the interfaces stays.
+    // The sort is stable, so the interfaces keep their order within a rank.
     ranked.sort_by_key(|(rank, _)| *rank);
     let best = ranked.first().map_or(LOOPBACK, |(rank, _)| *rank);
     ranked.retain(|(rank, _)| *rank < LOOPBACK || *rank == best);
-    // An address at which somebody has reached this node is worth more than any that only might do.
+    // Prefer addresses at which a peer has already reached this node.
     ranked.sort_by_key(|(_, ip)| !in_use.contains(ip));
     while ranked.len() > ADDRESSES_MAX {
         leave_one_out(&mut ranked);
@@ -89,7 +89,8 @@ pub(super) fn reachable(
         .collect()
 }
 
-/// Leaves out the last address of the family that has most: the only one of the other may be all that leads here.
+/// Removes the last address of the more common address family. The only address of the other family
+/// may be the only reachable one.
 fn leave_one_out(ranked: &mut Vec<(u8, IpAddr)>) {
     let ipv4 = ranked.iter().filter(|(_, ip)| ip.is_ipv4()).count();
     let is_ipv4 = 2 * ipv4 > ranked.len();
@@ -98,18 +99,18 @@ fn leave_one_out(ranked: &mut Vec<(u8, IpAddr)>) {
     }
 }
 
-/// The rank of loopback addresses, the last.
+/// The rank of loopback addresses, which is the worst.
 const LOOPBACK: u8 = 3;
 
-/// How good an address is to be dialled, best first; `None` where it is of no use. IPv4 goes before IPv6:
-/// in private networks it is what somebody has set up on purpose.
+/// Returns the rank of an address, with lower being better, or `None` if it cannot be dialled. IPv4
+/// ranks before IPv6, because in private networks it is usually the deliberately configured family.
 fn rank(ip: IpAddr) -> Option<u8> {
     match ip {
         IpAddr::V4(ip) if ip.is_loopback() => Some(LOOPBACK),
         IpAddr::V4(ip) if ip.is_link_local() => Some(2),
         IpAddr::V4(ip) => (!ip.is_unspecified() && !ip.is_multicast()).then_some(0),
         IpAddr::V6(Ipv6Addr::LOCALHOST) => Some(LOOPBACK),
-        // They mean nothing without the name of an interface of the dialer's.
+        // Link-local addresses are unusable without a scope on the dialer's host.
         IpAddr::V6(ip) if ip.is_unicast_link_local() => None,
         IpAddr::V6(ip) => (!ip.is_unspecified() && !ip.is_multicast()).then_some(1),
     }
@@ -189,7 +190,7 @@ mod tests {
         assert_eq!(unknown.len(), ADDRESSES_MAX);
         assert!(
             unknown.contains(&"[fd09::2]:1".to_owned()),
-            "the only one of its family: {unknown:?}"
+            "the only IPv6 address is missing: {unknown:?}"
         );
         let known = in_use("[::]:1", &all, &["10.9.0.2"]);
         assert_eq!((&*known[0], known.len()), ("10.9.0.2:1", ADDRESSES_MAX));

@@ -1,8 +1,9 @@
-//! The transport over QUIC (RFC 9000): one UDP socket for listening, dialling and all protocols.
+//! The QUIC transport (RFC 9000), which uses one UDP socket for listening, dialling and all
+//! protocols.
 //!
 //! Both ends of a connection prove their Ed25519 keys in the TLS 1.3 handshake, as raw public keys
-//! (RFC 7250); there are no certificates, no authorities and no names. A connection carries one protocol,
-//! chosen by ALPN (RFC 7301). What limits it is in [`Tuning`].
+//! (RFC 7250). There are no certificates, certificate authorities or host names. A connection
+//! carries one protocol, negotiated with ALPN (RFC 7301). [`Tuning`] sets its limits and timeouts.
 //!
 //! An endpoint is built from [`EndpointParts`]. In production,
 //! [`QuicRuntime`](crate::backend::QuicRuntime) provides ring's cryptography, the system clock and

@@ -1,4 +1,5 @@
-//! The endpoint's socket: opened with room for bursts, and released when the endpoint says so.
+//! The endpoint's UDP socket, which has large buffers for bursts and is released when the endpoint
+//! closes.
 
 use std::fmt;
 use std::io::{self, IoSliceMut};
@@ -16,13 +17,13 @@ use tokio::sync::Notify;
 use super::interfaces::ADDRESSES_MAX;
 use super::tuning::UDP_PAYLOAD_LEN_MAX;
 
-/// Segments of the longest payload that the kernel can have joined into one message, which holds less than
-/// 64 KiB. Quinn allots its receive buffers by this number, and would take 64.
+/// The maximum number of full-size segments that the kernel can coalesce into one message, which is
+/// smaller than 64 KiB. Quinn sizes its receive buffers by this number, and would otherwise use 64.
 const RECEIVE_SEGMENTS_MAX: usize = (65_535_usize).div_ceil(UDP_PAYLOAD_LEN_MAX as usize);
 
-/// Opens a UDP socket at `address`. An unspecified IPv6 address takes IPv4 too.
+/// Binds a UDP socket to `address`. An unspecified IPv6 address also accepts IPv4.
 ///
-/// The operating system may grant less than `buffer_len` bytes of buffer; that is no error.
+/// The operating system may grant less than `buffer_len` bytes of buffer, which is not an error.
 pub(crate) fn bind(address: SocketAddr, buffer_len: usize) -> io::Result<UdpSocket> {
     let socket = Socket::new(
         Domain::for_address(address),
@@ -37,23 +38,24 @@ pub(crate) fn bind(address: SocketAddr, buffer_len: usize) -> io::Result<UdpSock
         socket.set_send_buffer_size(buffer_len),
     ] {
         if let Err(error) = granted {
-            tracing::debug!(%error, buffer_len, "the socket buffers stay as they are");
+            tracing::debug!(%error, buffer_len, "failed to resize the socket buffers");
         }
     }
     socket.bind(&address.into())?;
     Ok(socket.into())
 }
 
-/// A socket that can be let go while connections still hold it.
+/// A socket wrapper whose inner socket can be released while connections still reference the
+/// wrapper.
 ///
-/// Quinn's connections each keep the socket until their last handle goes, which is in the application's
-/// hands. The port must be free once the endpoint is closed, so what they keep is this.
+/// Each quinn connection holds the socket until the application drops its last handle. The port
+/// must be free once the endpoint is closed, so connections hold this wrapper instead.
 pub(super) struct SharedSocket {
     inner: RwLock<Option<Arc<dyn AsyncUdpSocket>>>,
     local_address: SocketAddr,
-    /// The addresses of this machine at which packets have arrived, where the socket is bound to all.
+    /// The local addresses at which packets have arrived, if the socket is bound to all interfaces.
     in_use: RwLock<Vec<IpAddr>>,
-    /// Told when there is one more.
+    /// Notified when an address is added to `in_use`.
     pub(super) in_use_changed: Notify,
     may_fragment: bool,
     max_transmit_segments: usize,
@@ -73,18 +75,18 @@ impl SharedSocket {
         }))
     }
 
-    /// The addresses of this machine at which packets have arrived, the first first.
+    /// Returns the local addresses at which packets have arrived, in order of first use.
     pub(super) fn in_use(&self) -> Vec<IpAddr> {
         self.in_use.read().ignore_poison().clone()
     }
 
-    /// Forgets those in use that `interfaces` have no more.
+    /// Removes the addresses that are no longer in `interfaces` from `in_use`.
     pub(super) fn forget_gone(&self, interfaces: &[IpAddr]) {
         let mut in_use = self.in_use.write().ignore_poison();
         in_use.retain(|ip| interfaces.contains(ip));
     }
 
-    /// Takes note of where packets have arrived.
+    /// Records the destination addresses of received packets.
     fn arrived(&self, packets: &[RecvMeta]) {
         if !self.local_address.ip().is_unspecified() {
             return;
@@ -92,7 +94,7 @@ impl SharedSocket {
         for ip in packets.iter().filter_map(|packet| packet.dst_ip) {
             let ip = ip.to_canonical();
             let in_use = self.in_use.read().ignore_poison();
-            // Nearly always it is known.
+            // The address is nearly always known, so check with a read lock first.
             let is_known = in_use.contains(&ip) || in_use.len() >= ADDRESSES_MAX;
             drop(in_use);
             if !is_known && !ip.is_loopback() {
@@ -102,7 +104,7 @@ impl SharedSocket {
         }
     }
 
-    /// Lets the socket go: from now on nothing is sent and nothing received.
+    /// Releases the inner socket. No more packets are sent or received.
     pub(super) fn release(&self) {
         *self.inner.write().ignore_poison() = None;
     }
@@ -129,7 +131,7 @@ impl AsyncUdpSocket for SharedSocket {
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         match &*self.current() {
             Some(socket) => socket.try_send(transmit),
-            // As good as lost on the way.
+            // Drop the packet, as if the network had lost it.
             None => Ok(()),
         }
     }
@@ -157,7 +159,8 @@ impl AsyncUdpSocket for SharedSocket {
     }
 
     fn max_transmit_segments(&self) -> usize {
-        // Falls to 1 for good where the network card turns out not to segment.
+        // This drops to 1 permanently if the network card turns out not to support segmentation
+        // offload.
         match &*self.current() {
             Some(socket) => socket.max_transmit_segments(),
             None => self.max_transmit_segments,
@@ -173,7 +176,7 @@ impl AsyncUdpSocket for SharedSocket {
     }
 }
 
-/// Waits until a [`SharedSocket`] can send; holds the real socket only while it waits.
+/// Waits until a [`SharedSocket`] is writable. Holds the inner socket only while it waits.
 #[derive(Debug)]
 struct SharedPoller {
     socket: Arc<SharedSocket>,

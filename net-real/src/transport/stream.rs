@@ -13,7 +13,7 @@ use smalti_core::runtime::{BoxFuture, RecvStream, SendStream, StreamError};
 use super::connection::HalfCounter;
 use super::error::{LocalClose, close_code, var_int};
 
-/// How a sending half stands.
+/// The state of a sending half.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SendState {
     Open,
@@ -26,7 +26,7 @@ pub(super) struct QuicSendStream {
     inner: quinn::SendStream,
     state: SendState,
     close: Arc<LocalClose>,
-    /// Kept between polls: it holds its place among those that wait.
+    /// Retained between polls, so that it stays registered as a waiter.
     stopped: Option<BoxFuture<'static, Result<Option<VarInt>, StoppedError>>>,
     _accepted: Option<Arc<HalfCounter>>,
 }
@@ -49,7 +49,7 @@ impl QuicSendStream {
     fn abandon(&mut self, code: CloseCode) {
         if self.state != SendState::Reset {
             self.state = SendState::Reset;
-            // An error says that the stream has ended already.
+            // An error means that the stream has already ended.
             let _ = self.inner.reset(var_int(code));
         }
     }
@@ -64,7 +64,7 @@ impl SendStream for QuicSendStream {
         if self.state != SendState::Open {
             return Poll::Ready(Err(StreamError::Closed));
         }
-        // The connection keeps the waker under the stream's id, so that the future may go.
+        // The connection stores the waker under the stream's id, so the future can be dropped.
         let written = ready!(pin!(self.inner.write_chunks(chunks)).poll(cx));
         Poll::Ready(match written {
             Ok(written) => Ok(written.bytes),
@@ -75,7 +75,7 @@ impl SendStream for QuicSendStream {
     fn finish(&mut self) {
         if self.state == SendState::Open {
             self.state = SendState::Finished;
-            // An error says that the peer has stopped the stream, which `poll_stopped` tells.
+            // An error means that the peer has stopped the stream, which `poll_stopped` reports.
             let _ = self.inner.finish();
         }
     }
@@ -105,24 +105,26 @@ impl SendStream for QuicSendStream {
 
 impl Drop for QuicSendStream {
     fn drop(&mut self) {
-        // Quinn would finish the stream: the peer would take what was cut off for the whole.
+        // Quinn would finish the stream, and the peer would mistake the truncated data for a
+        // complete stream.
         if self.state == SendState::Open {
             self.abandon(CloseCode::NONE);
         }
     }
 }
 
-/// Chunks that one read takes at most.
+/// The maximum number of chunks in one read.
 const CHUNKS_MAX: usize = 32;
 
 /// The receiving half of a QUIC stream.
 pub(super) struct QuicRecvStream {
     inner: quinn::RecvStream,
     close: Arc<LocalClose>,
-    /// The longest chunk so far, in bytes; tells how many chunks make up a read's limit. A packet of the
-    /// least MTU at first.
+    /// The size of the largest chunk so far, in bytes, used to convert a read's limit to a number
+    /// of chunks. Initially the minimum MTU.
     chunk_len_max: usize,
-    /// How the stream has ended, if not well: quinn tells it once, and the end of the stream from then on.
+    /// The error that ended the stream. Quinn reports an error only once, and reports a normal end
+    /// afterwards.
     failed: Option<StreamError>,
     _counted: Arc<HalfCounter>,
 }
@@ -187,7 +189,7 @@ impl RecvStream for QuicRecvStream {
         if let Some(error) = &self.failed {
             return Poll::Ready(Err(error.clone()));
         }
-        // As with writes, the connection keeps the waker.
+        // As with writes, the connection stores the waker.
         let count = (limit / self.chunk_len_max).min(CHUNKS_MAX);
         let read = if count < 2 {
             self.poll_one(cx, chunks, limit)
@@ -202,7 +204,7 @@ impl RecvStream for QuicRecvStream {
     }
 
     fn stop(&mut self, code: CloseCode) {
-        // An error says that the stream has ended already.
+        // An error means that the stream has already ended.
         let _ = self.inner.stop(var_int(code));
         self.failed.get_or_insert(StreamError::Closed);
     }

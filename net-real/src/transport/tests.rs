@@ -1,4 +1,4 @@
-//! What is QUIC's own; what every transport must do is tested by the suite in `sim-tests`.
+//! QUIC-specific tests. The suite in `sim-tests` covers the behaviour that all transports share.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -63,7 +63,7 @@ async fn read(stream: &mut BiStream) -> Result<Option<usize>, StreamError> {
     std::future::poll_fn(|cx| stream.1.poll_read(cx, &mut chunks, 1_000)).await
 }
 
-/// The public key of `claimed`, and the secret of somebody else.
+/// Pairs the public key of `claimed` with the endpoint's own secret key.
 fn forged(endpoint: &QuicEndpoint, claimed: &SecretKey) -> Arc<CertifiedKey> {
     let claimed = certified_key(&endpoint.tls.crypto, claimed).unwrap();
     let own = endpoint.tls.key.key.clone();
@@ -81,7 +81,8 @@ async fn a_dialer_that_lacks_the_secret_of_its_key_is_refused() {
         b.addresses(),
         PROTOCOL,
     );
-    // In TLS 1.3 the dialer is done before the acceptor has seen its key; the refusal follows.
+    // In TLS 1.3, the dialer finishes before the acceptor has seen its key, so the rejection
+    // arrives later.
     let end = async {
         match dial.await {
             Ok(connection) => connection.closed().await,
@@ -91,7 +92,7 @@ async fn a_dialer_that_lacks_the_secret_of_its_key_is_refused() {
     };
     let end = smalti_core::select! {
         end = end => end,
-        _ = b.accept() => panic!("a thief was accepted"),
+        _ = b.accept() => panic!("an impostor was accepted"),
     };
     assert!(matches!(end, ConnectionError::Transport(_)), "{end}");
 }
@@ -134,13 +135,14 @@ async fn a_node_that_comes_back_after_a_crash_resets_the_connections_of_its_form
     let addresses = b.addresses();
     let (connection, accepted) = connect(&*a, &*b, "b").await;
     let mut stream = connection.open().await.unwrap();
-    // All tasks go, and nobody says good-bye: one that still ran would, for the handles that are dropped next.
+    // Stop all tasks first to simulate a crash. A running task would send a close frame when the
+    // handles are dropped.
     let ended =
         tokio::task::spawn_blocking(|| former_life.shutdown_timeout(Duration::from_secs(60)));
     ended.await.unwrap();
     drop((b, accepted));
     let _b = loop {
-        // The socket is closed when the last of those tasks is gone, on another thread.
+        // Another thread closes the socket when it drops the last of those tasks.
         match QuicRuntime::new().bind_quic(config("b", addresses.clone())) {
             Ok(b) => break b,
             Err(_) => tokio::task::yield_now().await,
@@ -185,7 +187,7 @@ async fn a_connection_follows_its_dialer_to_another_address() {
     assert_eq!(read(&mut asked).await, Ok(Some(5)));
 }
 
-/// Fills every window, from the stream's to the path's.
+/// Writes until the flow control and congestion windows are full.
 async fn fill(stream: &mut BiStream) {
     let piece = Bytes::from(vec![7; 1 << 20]);
     std::future::poll_fn(|cx| {

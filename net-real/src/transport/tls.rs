@@ -1,4 +1,4 @@
-//! TLS configurations: version 1.3 alone, raw keys on both sides, nothing that outlives a connection.
+//! TLS configurations, with TLS 1.3 only, raw keys on both sides and no session resumption.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use smalti_base::wire::Alpn;
 
 use super::identity::RawKeyVerifier;
 
-/// What all TLS configurations of an endpoint share.
+/// The state that all TLS configurations of an endpoint share.
 #[derive(Clone, Debug)]
 pub(super) struct Tls {
     pub(super) crypto: Arc<CryptoProvider>,
@@ -20,11 +20,11 @@ pub(super) struct Tls {
     pub(super) key: Arc<CertifiedKey>,
 }
 
-/// The text of an error of rustls or quinn that only a wrong crypto provider can cause.
+/// A rustls or quinn configuration error, such as an unsuitable crypto provider.
 pub(super) type ConfigurationError = Box<dyn std::error::Error + Send + Sync>;
 
 impl Tls {
-    /// Accepts dialers that offer one of `protocols`.
+    /// Returns a server configuration that accepts dialers offering one of `protocols`.
     pub(super) fn server(
         &self,
         protocols: &[Alpn],
@@ -37,14 +37,14 @@ impl Tls {
                     self.key.clone(),
                 )));
         tls.alpn_protocols = protocols.iter().map(alpn_bytes).collect();
-        // No tickets and no resumption: every connection proves both keys, and early data, which can be
-        // replayed, does not exist.
+        // Session tickets and resumption are disabled, so every connection proves both keys and
+        // there is no replayable early data.
         tls.send_tls13_tickets = 0;
         tls.session_storage = Arc::new(NoServerSessionStorage {});
         Ok(Arc::new(tls.try_into().map(|tls: QuicServerConfig| tls)?))
     }
 
-    /// Dials for `protocol`, whoever the peer is.
+    /// Returns a client configuration for dialling any peer with `protocol`.
     pub(super) fn client(
         &self,
         protocol: Alpn,

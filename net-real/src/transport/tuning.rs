@@ -1,4 +1,4 @@
-//! How the transport is tuned, and why.
+//! The transport's limits and timeouts, and the reasons for their values.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -10,29 +10,31 @@ use smalti_core::runtime::limits;
 
 use super::congestion::YieldingCubicConfig;
 
-/// The longest UDP payload taken, in bytes: what MTU discovery may find, and room for it to overshoot.
+/// The maximum accepted UDP payload, in bytes. It covers the largest discoverable MTU, with room
+/// for probes to overshoot.
 pub(super) const UDP_PAYLOAD_LEN_MAX: u16 = 6_600;
 
-/// Where a peer is, as far as it matters for the length of packets.
+/// The location of a peer, which determines the maximum packet size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Place {
-    /// On this machine. Packets go by the loopback interface, whatever address they are sent to.
+    /// On this host. Packets use the loopback interface regardless of their destination address.
     Here,
-    /// On another machine.
+    /// On another host.
     Elsewhere,
-    /// Behind a made-up address: packets have a header before them.
+    /// Behind the synthetic address of a relayed path. Each packet has an additional header.
     Relayed,
 }
 
 impl Place {
     pub(super) const ALL: [Self; 3] = [Self::Here, Self::Elsewhere, Self::Relayed];
 
-    /// The longest UDP payload sent, in bytes.
+    /// Returns the maximum UDP payload to send, in bytes.
     ///
-    /// The loopback interface takes up to 64 KiB: 6,500 bytes carry 2.6 times the rate of 1,452, and ten of them still
-    /// fit into one segmentation-offload message of 65,507. To other machines it is what Ethernet takes with
-    /// IPv6. The search halves the range that is left: from 6,500 down it would lose a dozen probes and then miss
-    /// 1,452. So jumbo frames are not made use of.
+    /// The loopback interface accepts up to 64 KiB. Packets of 6,500 bytes achieve 2.6 times the
+    /// throughput of 1,452 bytes, and ten of them still fit in one segmentation offload message of
+    /// 65,507 bytes. For other hosts, the limit is the Ethernet payload with IPv6. MTU discovery is
+    /// a binary search, which would lose a dozen probes starting from 6,500 and then miss 1,452.
+    /// Jumbo frames are therefore not used.
     const fn mtu_max(self) -> u16 {
         match self {
             Self::Here => 6_500,
@@ -42,13 +44,16 @@ impl Place {
     }
 }
 
-/// The search for the MTU ends where less than this could be gained. Each probe is a full packet of padding,
-/// which its receiver takes apart byte by byte: a search to the last byte is the greater part of what a
-/// short connection costs. Below the 252 bytes by which Ethernet takes more than the 1,200 at first, and above half
-/// of them: so the first probe is the longest packet, and the last.
+/// The minimum gain, in bytes, for which MTU discovery continues.
+///
+/// Each probe is a full packet of padding, which the receiver parses byte by byte, so an exact
+/// search would dominate the cost of a short connection. Ethernet allows 252 bytes more than the
+/// initial 1,200. This value is below that difference and above half of it, so the first probe has
+/// the maximum size and is also the last.
 const MTU_CHANGE_MIN: u16 = 200;
 
-/// Datagrams that wait for the application, in bytes: some hundred small ones. The oldest give way.
+/// The size of the datagram buffers, in bytes, which is enough for a few hundred small datagrams.
+/// On overflow, the oldest are dropped.
 const DATAGRAM_BUFFER_LEN: usize = 256 * 1_024;
 
 /// The bytes that a peer may send before it is admitted, which is enough for a hello.
@@ -58,45 +63,75 @@ const UNADMITTED_WINDOW: u32 = 4 * 1_024;
 /// pings, and quinn cannot enlarge the buffer after the admission.
 const PING_BUFFER_LEN: usize = 1_024;
 
-/// The limits and timeouts of an endpoint.
+/// The limits and timeouts of a QUIC endpoint.
 ///
-/// The defaults suit nodes on one machine, in one data centre or across a continent. Each says why.
+/// The defaults suit nodes on one host, in one data centre or across a continent. Pass other values
+/// to [`QuicRuntime::with_tuning`](crate::backend::QuicRuntime::with_tuning).
+///
+/// # Examples
+/// ```
+/// use smalti::backend::Tuning;
+///
+/// // Allows about 80 MB/s on a path with a round-trip time of 100 ms.
+/// let mut tuning = Tuning::default();
+/// tuning.send_window = 8 << 20;
+/// tuning.stream_window = 8 << 20;
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Tuning {
-    /// A dial, over all addresses of the peer, and an accepted handshake end after this long. Default 5 s:
-    /// three losses of the first packet in a row fit into it.
+    /// The timeout of a dial, across all addresses of the peer, and of an incoming handshake.
+    ///
+    /// The default is 5 s, which allows the first packet to be lost three times in a row.
     pub handshake_timeout: Duration,
-    /// How long a dial waits for one address before it also tries the next. Default 100 ms, the least that
-    /// RFC 8305, section 8 advises: peers are near as a rule, and an attempt too many costs one packet.
+    /// The time that a dial waits for one address before it also tries the next.
+    ///
+    /// The default is 100 ms, the minimum that RFC 8305, section 8 recommends. Peers are usually
+    /// close, and an unnecessary attempt costs only one packet.
     pub dial_stagger: Duration,
-    /// A connection on which nothing was heard for this long is lost. Default 10 s: three keep-alives. Where
-    /// the ends differ, the smaller value holds.
+    /// The time without incoming packets after which a connection is lost.
+    ///
+    /// The default is 10 s, which covers three keep-alives. If the two ends differ, the smaller
+    /// value applies.
     pub idle_timeout: Duration,
-    /// Silence after which a connection is probed. Default 3 s: a crashed peer is noticed within the idle
-    /// timeout, and the mappings of home routers and clouds (30 s and up) stay. An idle connection costs one
-    /// packet each way for each interval.
+    /// The idle time after which a keep-alive is sent.
+    ///
+    /// The default is 3 s. A crashed peer is then detected within the idle timeout, and the NAT
+    /// mappings of home routers and clouds (30 s or more) stay open. An idle connection costs one
+    /// packet in each direction per interval.
     pub keep_alive_interval: Duration,
-    /// The round-trip time assumed before one is measured. Default 100 ms: a first packet that is lost is
-    /// sent again after three times this, where the RFC's 333 ms would make every such join wait for a second.
+    /// The round-trip time that is assumed until one is measured.
+    ///
+    /// The default is 100 ms. A lost first packet is retransmitted after three times this value, so
+    /// the RFC's 333 ms would delay such a join by one second.
     pub initial_rtt: Duration,
-    /// Open streams that the peer may have begun, on one connection. Default 4,096, far above the number of
-    /// subscriptions between two nodes, and four times the calls that one caller has under way: at the limit opening waits without a word. Permitted streams cost
-    /// memory whether they exist or not, so at first 16 are, and more as those are used.
+    /// The maximum number of open streams that the peer may initiate on one connection.
+    ///
+    /// The default is 4,096, which is far above the number of subscriptions between two nodes and
+    /// four times the number of concurrent calls of one caller. At the limit, opening a stream
+    /// waits without reporting an error. Permitted streams use memory even if they are not open, so
+    /// the limit starts at 16 and grows with use.
     pub streams_max: u32,
-    /// Bytes that may be sent on a stream before the application reads them. Default 1 MiB.
+    /// The number of bytes that a peer may send on a stream before the application reads them. The
+    /// default is 1 MiB.
     pub stream_window: u32,
     /// The initial limit of unread bytes over all streams of a connection. The default is 16 MiB.
     /// The limit [grows](limits::connection_window_for) with the streams that this node opens.
     pub connection_window: u32,
-    /// Bytes sent on a connection and not acknowledged yet. Default 1 MiB: it keeps latency bounded and lets
-    /// small writes gather into full packets; a path of 100 ms carries 10 MB/s with it.
+    /// The maximum number of unacknowledged bytes on a connection.
+    ///
+    /// The default is 1 MiB, which bounds latency and lets small writes coalesce into full
+    /// packets. It allows 10 MB/s on a path with a round-trip time of 100 ms.
     pub send_window: u32,
-    /// Bytes that may be in flight before the path has shown what it carries. Default 64 KiB: ten packets
-    /// of the longest length, as RFC 9002, section 7.2 advises, so that probes of the MTU do not fill it.
+    /// The initial congestion window, in bytes.
+    ///
+    /// The default is 64 KiB. This is ten packets of the maximum size, as RFC 9002, section 7.2
+    /// recommends, so MTU probes do not fill the window.
     pub initial_window: u32,
-    /// What the operating system may hold for the socket, in bytes, each way, where it permits as much.
-    /// Default 4 MiB: a burst from several peers is then not lost.
+    /// The requested size of the socket's send and receive buffers, in bytes each. The operating
+    /// system may grant less.
+    ///
+    /// The default is 4 MiB, which absorbs a burst from several peers.
     pub socket_buffer_len: usize,
 }
 
@@ -119,14 +154,14 @@ impl Default for Tuning {
 }
 
 impl Tuning {
-    /// Open streams permitted on a new connection.
+    /// Returns the stream limit of a new connection.
     pub(super) fn streams_at_first(&self) -> u32 {
         self.streams_max.min(16)
     }
 
-    /// The settings of a connection with a peer at `place`.
+    /// Returns the transport settings for a connection to a peer at `place`.
     ///
-    /// `endpoint_closes` is to be set when the endpoint closes them all.
+    /// The endpoint must set `endpoint_closes` when it closes all connections.
     pub(super) fn transport(
         &self,
         place: Place,
@@ -149,7 +184,7 @@ impl Tuning {
             .keep_alive_interval(Some(self.keep_alive_interval))
             .initial_rtt(self.initial_rtt)
             .max_concurrent_bidi_streams(VarInt::from_u32(self.streams_at_first()))
-            // All our streams are bidirectional.
+            // Smalti uses only bidirectional streams.
             .max_concurrent_uni_streams(VarInt::from_u32(0))
             .stream_receive_window(VarInt::from_u32(self.stream_window))
             .receive_window(VarInt::from_u32(self.connection_window))
@@ -158,7 +193,7 @@ impl Tuning {
             .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER_LEN))
             .datagram_send_buffer_size(DATAGRAM_BUFFER_LEN)
             .enable_segmentation_offload(true)
-            // Discovery grows the MTU from the 1,200 bytes that every path carries.
+            // Discovery raises the MTU from the 1,200 bytes that every path supports.
             .mtu_discovery_config(Some(discovery));
         if requires_admission {
             // The connection's window also bounds the window of its only stream.

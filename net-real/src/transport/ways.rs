@@ -1,7 +1,8 @@
-//! Ways to peers that cannot be dialled, beneath QUIC: it sends to a made-up address, and [`smalti_discovery::paths`] decides how the packets go. This is a
-//! socket for QUIC, on top of the real one.
+//! A socket layer beneath QUIC that reaches peers that cannot be dialled directly.
 //!
-//! A connection stays the same while its way changes, so its streams go on.
+//! QUIC sends to a synthetic address, and [`smalti_discovery::paths`] routes the packets through a
+//! relay or, after hole punching, directly. The QUIC connection and its streams are unaffected when
+//! the path changes.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -26,30 +27,32 @@ use tokio::sync::Notify;
 
 use super::connection::canonical;
 
-/// Packets that wait for QUIC beside those that it is given at once. More are lost.
+/// The maximum number of received packets queued for QUIC. Further packets are dropped.
 const QUEUED_MAX: usize = 4_096;
 
-/// Batches without anything for QUIC after which other tasks have their turn.
+/// The number of received batches without a QUIC packet after which the task yields.
 const BATCHES_MAX: usize = 32;
 
-/// A socket on top of `inner` that knows ways.
+/// A wrapper around `inner` that routes packets over relayed and hole-punched paths.
 pub(super) struct WaySocket {
     inner: Arc<dyn AsyncUdpSocket>,
-    /// Whether the socket speaks IPv6, and knows addresses of IPv4 as those of IPv6 that stand for them.
+    /// Whether the socket is an IPv6 socket, which represents IPv4 addresses as IPv4-mapped
+    /// addresses.
     is_v6: bool,
     runtime: Arc<dyn quinn::Runtime>,
-    /// The table counts from here.
+    /// The epoch of the table's timestamps.
     started: std::time::Instant,
     random: &'static dyn SecureRandom,
-    /// Whether there has ever been a way. Nothing is looked at before.
+    /// Whether a path has ever been opened or relayed. Until then, received packets are not
+    /// inspected.
     is_used: AtomicBool,
     table: Mutex<Table>,
     queue: Mutex<VecDeque<Packet>>,
-    /// Told when there is a way, and when the socket is gone.
+    /// Notified when a path is added and when the socket is dropped.
     changed: Arc<Notify>,
 }
 
-/// A packet of QUIC that came by a way, without its header.
+/// A received QUIC packet, without its path header.
 struct Packet {
     from: SocketAddr,
     contents: Vec<u8>,
@@ -82,7 +85,7 @@ impl WaySocket {
         Instant::ZERO + self.runtime.now().saturating_duration_since(self.started)
     }
 
-    /// An address as the socket knows it.
+    /// Converts `address` to the socket's address family.
     const fn as_known(&self, address: SocketAddr) -> SocketAddr {
         match address {
             SocketAddr::V4(v4) if self.is_v6 => {
@@ -102,12 +105,13 @@ impl WaySocket {
 
     fn number(&self) -> u64 {
         let mut bytes = [0; 8];
-        // A number that can be guessed costs no more than a way that others can end; the proof beside it still holds.
+        // Ignoring the error is acceptable. A predictable number only lets others terminate the
+        // path, and the accompanying proof still holds.
         let _ = self.random.fill(&mut bytes);
         u64::from_be_bytes(bytes)
     }
 
-    /// Sends without waiting. What does not fit into the socket's buffer is lost, as on the way.
+    /// Sends without waiting. If the socket's buffer is full, the packet is dropped.
     fn send(&self, destination: SocketAddr, contents: &[u8], src_ip: Option<IpAddr>) {
         let _ = self.inner.try_send(&Transmit {
             destination: self.as_known(destination),
@@ -124,7 +128,8 @@ impl WaySocket {
         }
     }
 
-    /// Takes out of what has arrived what belongs to a way. The rest stays where it is.
+    /// Processes the path packets in a received buffer. A buffer with only QUIC packets is left
+    /// unchanged. Otherwise, its QUIC packets are moved to the queue.
     fn sort(&self, buffer: &mut [u8], meta: &mut RecvMeta) {
         let received = &buffer[..meta.len];
         let stride = meta.stride.max(1);
@@ -137,7 +142,8 @@ impl WaySocket {
         let mut table = self.table();
         for packet in received.chunks(stride) {
             if is_quic(packet) {
-                // The kernel joins packets of one sender, which may come by a way and by its address.
+                // The kernel coalesces packets from one sender, so a buffer may mix path packets
+                // and plain QUIC packets.
                 found.push(Packet {
                     from: meta.addr,
                     contents: packet.to_vec(),
@@ -168,7 +174,7 @@ impl WaySocket {
         queue.extend(found);
     }
 
-    /// Gives QUIC what waits for it.
+    /// Moves queued packets into QUIC's buffers, and returns their number.
     fn take_queued(&self, buffers: &mut [IoSliceMut<'_>], metas: &mut [RecvMeta]) -> usize {
         let mut queue = self.queue();
         let mut count = 0;
@@ -215,7 +221,7 @@ impl RelayPaths for WaySocket {
     }
 }
 
-/// Looks for straight ways, and forgets what is not used, for as long as the socket is there.
+/// Probes for direct paths and expires unused paths until the socket is dropped.
 async fn look_after(
     socket: Weak<WaySocket>,
     runtime: Arc<dyn quinn::Runtime>,
@@ -272,7 +278,7 @@ impl AsyncUdpSocket for WaySocket {
         }
         let peer = canonical(transmit.destination);
         let way = self.table().send(self.now(), &peer);
-        // As good as lost on the way.
+        // Drop the packet, as if the network had lost it.
         let Some((destination, header)) = way else {
             return Ok(());
         };

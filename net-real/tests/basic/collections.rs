@@ -12,10 +12,10 @@ use smalti::{Network, NetworkBuilder, StoreId, collection, unique_id};
 
 async fn bounded<T>(future: impl Future<Output = T>) -> T {
     let bounded = tokio::time::timeout(Duration::from_secs(60), future).await;
-    bounded.expect("it takes too long")
+    bounded.expect("timed out")
 }
 
-/// Short times, so that tests need not wait.
+/// Returns a configuration with short timeouts, to keep the tests fast.
 fn quick() -> CollectionConfig {
     CollectionConfig::default().with_consensus_config(
         ConsensusConfig::default()
@@ -38,7 +38,7 @@ fn builder(bootstrap: Option<&Network>) -> NetworkBuilder {
         .with_discovery(config)
 }
 
-/// A map that is declared by hand, with a configuration of its own.
+/// A map that is declared without the macro and has a custom configuration.
 struct Prices;
 
 impl CollectionDef for Prices {
@@ -54,7 +54,7 @@ impl CollectionReader for Prices {}
 impl CollectionWriter for Prices {}
 
 collection! {
-    /// Who was there.
+    /// The names of visitors.
     pub writer Visitors = Set<String>, "visitors";
 }
 
@@ -77,7 +77,7 @@ async fn what_three_writers_write_a_reader_reads() {
     let strong = bounded(prices.strong()).await.unwrap();
     assert!(strong.values().eq(&[0, 1, 2]));
     assert!(prices.iter().eq(strong.contents()));
-    // Declared by the macro, for writers alone.
+    // The macro declared this collection for writers only.
     let visitors: WriterOf<Visitors> = bounded(Visitors::online_writer(&late)).await.unwrap();
     assert!(*bounded(visitors.insert("Anna".to_owned())).await.unwrap());
     for network in networks.iter().chain([&late]) {
@@ -89,7 +89,7 @@ struct Scratch(PathBuf);
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        std::fs::remove_dir_all(&self.0).expect("it was made");
+        std::fs::remove_dir_all(&self.0).expect("the directory exists");
     }
 }
 

@@ -9,15 +9,15 @@ use smalti::{NetworkBuilder, SecretKey, discovery};
 
 const PAGE: &str = include_str!("../../../docs/src/configuration.md");
 
-/// The section of the page under this heading.
+/// Returns the section of the page under `heading`.
 fn section(heading: &str) -> &'static str {
     let (_, rest) = PAGE
         .split_once(&format!("\n## {heading}\n"))
-        .expect("it is there");
-    rest.split("\n## ").next().expect("a text has a first part")
+        .expect("the heading exists");
+    rest.split("\n## ").next().expect("split yields at least one item")
 }
 
-/// Each field has a row, with its value where that is one of a line.
+/// Asserts that each field has a row in the section, including its value if that fits on one line.
 fn has(heading: &str, config: &impl Debug) {
     let section = section(heading);
     let shown = format!("{config:#?}");

@@ -18,7 +18,7 @@ impl Scratch {
         Self(std::env::temp_dir().join(name))
     }
 
-    /// A node on loopback whose data directory this is.
+    /// Returns a builder for a loopback node that uses this data directory.
     fn node(&self) -> NetworkBuilder {
         Network::builder("data")
             .no_auto_bootstrap()
@@ -29,13 +29,13 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        std::fs::remove_dir_all(&self.0).expect("it was made");
+        std::fs::remove_dir_all(&self.0).expect("the directory exists");
     }
 }
 
 async fn bounded<T>(future: impl Future<Output = T>) -> T {
     let bounded = tokio::time::timeout(Duration::from_secs(30), future).await;
-    bounded.expect("it takes too long")
+    bounded.expect("timed out")
 }
 
 #[tokio::test]
@@ -94,7 +94,7 @@ async fn a_data_directory_belongs_to_one_network() {
     let is_foreign = matches!(refused, Error::Storage(StorageError::Foreign { .. }));
     assert!(is_foreign, "{refused}");
     let again = bounded(scratch.node().build()).await.unwrap();
-    assert_eq!(again.local().id(), id, "it is left as it was");
+    assert_eq!(again.local().id(), id, "the directory was modified");
     bounded(again.shutdown()).await;
 
     for noted in ["no network", &"z".repeat(65), &"ab".repeat(32)] {
@@ -117,13 +117,13 @@ async fn a_directory_that_has_lost_its_store_is_refused() {
     let is_missing = matches!(refused, Error::Storage(StorageError::Missing { .. }));
     assert!(is_missing, "{refused}");
     assert!(refused.to_string().contains("node.store"), "{refused}");
-    assert!(!store.exists(), "none is made in its place");
+    assert!(!store.exists(), "a new store was created");
     std::fs::rename(&aside, &store).unwrap();
     let again = bounded(scratch.node().build()).await.unwrap();
     assert_eq!(again.local().id(), id);
     bounded(again.shutdown()).await;
 
-    // As the error says, where it is lost for good.
+    // Follow the error's advice for a store that is permanently lost.
     std::fs::remove_file(&store).unwrap();
     std::fs::remove_file(scratch.0.join("network")).unwrap();
     let anew = bounded(scratch.node().build()).await.unwrap();

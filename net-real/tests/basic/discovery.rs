@@ -7,7 +7,7 @@ use smalti::discovery::{Config, PeerAddr};
 
 async fn bounded<T>(future: impl Future<Output = T>) -> T {
     let bounded = tokio::time::timeout(Duration::from_secs(30), future).await;
-    bounded.expect("it takes too long")
+    bounded.expect("timed out")
 }
 
 #[tokio::test]
@@ -96,7 +96,7 @@ fn a_node_may_be_used_and_dropped_outside_of_its_executor() {
     let socket = network.local().addresses()[0];
     std::thread::spawn(move || drop(clone)).join().unwrap();
     drop(network);
-    // The departure goes on in the background until the socket is free.
+    // The shutdown continues in the background until the socket is released.
     executor.block_on(bounded(async {
         while std::net::UdpSocket::bind(socket).is_err() {
             tokio::task::yield_now().await;
@@ -106,7 +106,7 @@ fn a_node_may_be_used_and_dropped_outside_of_its_executor() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_secret_of_a_running_network_is_changed_node_by_node() {
-    // Offered and accepted, in the three rounds of restarts.
+    // The primary and the accepted secret in each of the three rounds of restarts.
     let rounds = [("old", Some("new")), ("new", Some("old")), ("new", None)];
     let start = async |(secret, accepted): (&str, Option<&str>), peer: Option<&Network>| {
         let mut builder = Network::builder("secrets").no_auto_bootstrap();

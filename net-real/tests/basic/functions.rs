@@ -1,4 +1,4 @@
-//! Calls over QUIC.
+//! RPC over QUIC.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ async fn calls_to_a_function_that_does_not_keep_up_hold_up_no_others() {
     )
     .await
     .unwrap();
-    // More than one connection carries streams.
+    // The number of calls exceeds the stream limit of one connection.
     let wait = wait.with_timeout(Duration::from_secs(3_600));
     let flood = tokio::spawn(async move { join_all((0..5_000).map(|it| wait.call(it))).await });
     for number in 0..200 {

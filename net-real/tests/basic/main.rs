@@ -1,6 +1,7 @@
-//! Nodes over real QUIC on loopback.
+//! Integration tests with nodes over real QUIC on loopback.
 //!
-//! `TEST_TRACE=on cargo test --test basic groups::leader` shows what the nodes of some tests do, `TEST_TRACE=trace` everything.
+//! Set `TEST_TRACE=on` to show the nodes' logs, or `TEST_TRACE=trace` for all log levels. For
+//! example: `TEST_TRACE=on cargo test --test basic groups::leader`.
 
 mod collections;
 mod configuration;

@@ -1,4 +1,4 @@
-//! What monitoring reads of a node.
+//! The metrics and health endpoints of a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -32,9 +32,9 @@ fn node(bootstrap: Option<&Network>) -> NetworkBuilder {
         .with_discovery(config)
 }
 
-/// The status and the text that a node answers.
+/// Requests `path` from the node, and returns the status code and the body.
 async fn get(network: &Network, path: &str) -> (u16, String) {
-    let address = network.metrics().served_at().expect("they are served");
+    let address = network.metrics().served_at().expect("metrics are served");
     let asked = async {
         let mut stream = TcpStream::connect(address).await?;
         let request = format!("GET {path} HTTP/1.1\r\nhost: node\r\nconnection: close\r\n\r\n");
@@ -43,16 +43,16 @@ async fn get(network: &Network, path: &str) -> (u16, String) {
         stream.read_to_string(&mut answer).await?;
         Ok::<_, std::io::Error>(answer)
     };
-    let answer = soon("an answer", asked).await.expect("it answers");
-    let (head, text) = answer.split_once("\r\n\r\n").expect("there is a head");
+    let answer = soon("a response", asked).await.expect("the node responds");
+    let (head, text) = answer.split_once("\r\n\r\n").expect("the response has headers");
     let status = head
         .split(' ')
         .nth(1)
         .and_then(|status| status.parse().ok());
-    (status.expect("there is a status"), text.to_owned())
+    (status.expect("the response has a status code"), text.to_owned())
 }
 
-/// The documented metrics, with their types.
+/// Returns the documented metrics and their types.
 fn documented() -> BTreeMap<&'static str, &'static str> {
     let rows = DOCUMENTED
         .lines()
@@ -105,7 +105,7 @@ async fn a_scrape_has_what_is_documented_and_nothing_else() {
     };
     let prices = |name: &str| value(&scraped, &format!("{name}{{group=\"prices\"}}"));
     assert_eq!(prices("smalti_group_leads"), 1.0);
-    // One more settles the map's types.
+    // One additional command registers the map's types.
     assert!(prices("smalti_group_command_seconds_count") >= 20.0);
     let all = "smalti_group_command_seconds_bucket{le=\"+Inf\",group=\"prices\"}";
     assert_eq!(
@@ -116,7 +116,8 @@ async fn a_scrape_has_what_is_documented_and_nothing_else() {
     assert!(prices("smalti_group_strong_read_seconds_count") >= 1.0);
     assert!(value(&scraped, "smalti_disk_write_seconds_count") > 0.0);
     assert_eq!(value(&scraped, "smalti_peers"), 1.0);
-    // A message is counted right after it is handed to the consumer, and its delay last.
+    // A message is counted just after it is delivered to the consumer, and its delay is recorded
+    // last.
     let delays = "smalti_stream_delay_seconds_count{stream=\"Trade\"}";
     let counted = async { while value(&get(&second, "/metrics").await.1, delays) < 10.0 {} };
     soon("the count of the last trade", counted).await;
@@ -190,7 +191,7 @@ async fn an_address_that_is_taken_is_named() {
     let address = taken.local_addr().unwrap();
     let built = node(None).with_prometheus_addr(address).build().await;
     let error = built.unwrap_err().to_string();
-    let expected = format!("metrics cannot be served at {address}: ");
+    let expected = format!("failed to serve metrics at {address}: ");
     assert!(error.starts_with(&expected), "{error}");
 }
 
@@ -201,12 +202,12 @@ fn alerts_and_the_dashboard_ask_for_metrics_that_exist() {
         let is_part = |c: char| c.is_ascii_lowercase() || c == '_';
         let words = text.split(|c| !is_part(c));
         let asked: BTreeSet<&str> = words.filter(|word| word.starts_with("smalti_")).collect();
-        assert!(asked.len() > 5, "{file} asks for {asked:?}");
+        assert!(asked.len() > 5, "{file} references only {asked:?}");
         for name in asked {
             let endings = ["_total", "_bucket", "_count", "_sum", ""];
             let base = endings.iter().find_map(|ending| name.strip_suffix(ending));
             let is_there = base.is_some_and(|base| documented.contains_key(base));
-            assert!(is_there, "{file} asks for {name}, which there is not");
+            assert!(is_there, "{file} references the unknown metric {name}");
         }
     }
 }
@@ -220,6 +221,6 @@ async fn clients_that_say_nothing_keep_nobody_out() {
         silent.push(TcpStream::connect(address).await.unwrap());
     }
     let answered = tokio::time::timeout(Duration::from_secs(15), get(&network, "/livez")).await;
-    assert_eq!(answered.expect("it is let go").0, 200);
+    assert_eq!(answered.expect("idle clients do not block the probe").0, 200);
     soon("the end", network.shutdown()).await;
 }

@@ -1,4 +1,4 @@
-//! Nodes in one local network find each other without an address. Here that network is loopback.
+//! Local discovery using mDNS on the loopback interface.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ async fn node(network: &str) -> Network {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_that_know_the_name_of_their_network_alone_find_each_other() {
-    // Tests that run at the same time have networks of their own.
+    // Concurrent test runs must use different networks.
     let name = format!("nearby {}", std::process::id());
     let (a, b, stranger) = tokio::join!(node(&name), node(&name), node("another network"));
     let met = async {
@@ -26,7 +26,7 @@ async fn nodes_that_know_the_name_of_their_network_alone_find_each_other() {
         let (of_a, of_b) = (maps.0.unwrap(), maps.1.unwrap());
         of_a.insert("a".to_owned(), 1).await.unwrap();
         of_b.insert("b".to_owned(), 2).await.unwrap();
-        // Both write to one collection, which one of them has let be created.
+        // Both nodes write to the same collection, whose creation one of them coordinated.
         assert_eq!(of_a.strong().await.unwrap().len(), 2);
         assert!(of_a.take_generation_changes().is_empty());
     };

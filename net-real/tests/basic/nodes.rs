@@ -1,4 +1,4 @@
-//! Nodes for tests.
+//! Helper functions that start nodes.
 
 use std::sync::Once;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use smalti::discovery::Config;
 use smalti::*;
 
-/// What every wait of these tests is bounded by. Nothing here should come near it.
+/// The timeout of every wait in these tests. No test should come close to it.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -26,11 +26,11 @@ pub(crate) fn trade(number: u64) -> Trade {
 pub(crate) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
     match tokio::time::timeout(PATIENCE, future).await {
         Ok(output) => output,
-        Err(_) => panic!("took too long: {what}"),
+        Err(_) => panic!("timed out waiting for: {what}"),
     }
 }
 
-/// Shows what nodes log, where `TEST_TRACE` is set: `on`, `trace` for everything, or a filter.
+/// Enables logging if `TEST_TRACE` is set to `on`, to `trace` for all levels, or to a filter.
 pub(crate) fn trace() {
     static STARTED: Once = Once::new();
     STARTED.call_once(|| {

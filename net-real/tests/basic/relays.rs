@@ -1,4 +1,4 @@
-//! Nodes behind routers that let nobody in reach each other through a third one.
+//! Nodes behind NATs that block incoming packets connect through a relay.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,11 +9,11 @@ use futures_util::SinkExt;
 use smalti::{Network, NetworkBuilder, backend::QuicRuntime};
 use tokio::time::timeout;
 
-use crate::router::{Lets, Router};
+use crate::router::{InboundPolicy, Nat};
 
-/// For each step of the test.
+/// The timeout of each step of the test.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// The time between two messages while the test waits, so that it leaves the processor to others.
+/// The interval between messages while the test waits, which leaves CPU time for other tests.
 const PACE: Duration = Duration::from_millis(20);
 
 fn on_loopback() -> NetworkBuilder {
@@ -21,25 +21,25 @@ fn on_loopback() -> NetworkBuilder {
     builder.with_addresses([([127, 0, 0, 1], 0).into()])
 }
 
-/// A node behind a router that lets nobody in but the relay at first.
+/// A node behind a NAT that initially accepts packets only from the relay.
 struct Behind {
     node: Network,
-    lets: Arc<Mutex<Lets>>,
-    /// How many packets have come to it from others than the relay.
-    straight: Arc<AtomicUsize>,
+    policy: Arc<Mutex<InboundPolicy>>,
+    /// The number of packets received from addresses other than the relay's.
+    direct_packets: Arc<AtomicUsize>,
 }
 
 async fn behind(relay: &Network) -> Behind {
     let address = relay.local().addresses()[0];
-    let lets = Arc::new(Mutex::new(Lets::Only(address)));
-    let straight = Arc::new(AtomicUsize::new(0));
-    let (of_router, counted) = (lets.clone(), straight.clone());
+    let policy = Arc::new(Mutex::new(InboundPolicy::Only(address)));
+    let direct_packets = Arc::new(AtomicUsize::new(0));
+    let (shared_policy, counted) = (policy.clone(), direct_packets.clone());
     let runtime = QuicRuntime::new().with_socket(move |inner| {
-        Arc::new(Router {
+        Arc::new(Nat {
             inner,
-            lets: of_router.clone(),
+            policy: shared_policy.clone(),
             sent_to: Mutex::default(),
-            straight: counted.clone(),
+            direct_packets: counted.clone(),
             relay: address,
         })
     });
@@ -47,8 +47,8 @@ async fn behind(relay: &Network) -> Behind {
     let node = builder.build_on(Arc::new(runtime)).await.unwrap();
     Behind {
         node,
-        lets,
-        straight,
+        policy,
+        direct_packets,
     }
 }
 
@@ -68,15 +68,16 @@ async fn nodes_reach_each_other_through_a_relay_until_they_find_a_straight_way()
         }
     };
     timeout(PATIENCE, pass(1_000)).await.unwrap();
-    assert_eq!(a.straight.load(Ordering::Relaxed), 0);
+    assert_eq!(a.direct_packets.load(Ordering::Relaxed), 0);
 
-    // From now on the routers are like most. Both ends ask each other for a straight way, at least every 30 s.
+    // From now on, the NATs accept replies, as most do. Both ends attempt hole punching at least
+    // every 30 s.
     for node in [&a, &b] {
-        *node.lets.lock().unwrap() = Lets::Answers;
+        *node.policy.lock().unwrap() = InboundPolicy::Replies;
     }
     let mut pace = tokio::time::interval(PACE);
     let found = async {
-        while a.straight.load(Ordering::Relaxed) < 20 {
+        while a.direct_packets.load(Ordering::Relaxed) < 20 {
             pace.tick().await;
             pass(1).await;
         }
@@ -85,7 +86,7 @@ async fn nodes_reach_each_other_through_a_relay_until_they_find_a_straight_way()
 
     let without_relay = async {
         relay.shutdown().await;
-        // Longer than a connection lives on which nothing is heard.
+        // Continue for longer than the idle timeout of a connection.
         let gone = Instant::now();
         while gone.elapsed() < Duration::from_secs(15) {
             pace.tick().await;

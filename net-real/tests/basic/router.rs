@@ -1,4 +1,4 @@
-//! A router before a node, for tests and benchmarks on loopback.
+//! A simulated NAT in front of a node, for tests and benchmarks on loopback.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -12,41 +12,42 @@ use std::task::{Context, Poll, ready};
 use smalti::backend::udp::{RecvMeta, Transmit};
 use smalti::backend::{AsyncUdpSocket, UdpPoller};
 
-/// Whose packets a router lets in.
+/// The policy for incoming packets.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Lets {
-    /// Those of addresses that some went out to, as most routers at home do.
-    Answers,
-    /// Those of this address alone.
+pub(crate) enum InboundPolicy {
+    /// Accepts packets from addresses to which the node has sent, like most home routers.
+    Replies,
+    /// Accepts packets only from this address.
     Only(SocketAddr),
 }
 
-/// A router before a node. It has no address of its own: on loopback nothing needs to be translated.
-pub(crate) struct Router {
+/// A socket wrapper that filters packets like a NAT. It does not translate addresses, which is
+/// unnecessary on loopback.
+pub(crate) struct Nat {
     pub(crate) inner: Arc<dyn AsyncUdpSocket>,
-    pub(crate) lets: Arc<Mutex<Lets>>,
+    pub(crate) policy: Arc<Mutex<InboundPolicy>>,
     pub(crate) sent_to: Mutex<BTreeSet<SocketAddr>>,
-    /// How many packets came from others than the relay.
-    pub(crate) straight: Arc<AtomicUsize>,
+    /// The number of packets received from addresses other than the relay's.
+    pub(crate) direct_packets: Arc<AtomicUsize>,
     pub(crate) relay: SocketAddr,
 }
 
-impl Router {
-    fn lets_in(&self, from: SocketAddr) -> bool {
-        match *self.lets.lock().expect("nobody panics") {
-            Lets::Answers => self.sent_to.lock().expect("nobody panics").contains(&from),
-            Lets::Only(address) => from == address,
+impl Nat {
+    fn accepts(&self, from: SocketAddr) -> bool {
+        match *self.policy.lock().expect("the lock is not poisoned") {
+            InboundPolicy::Replies => self.sent_to.lock().expect("the lock is not poisoned").contains(&from),
+            InboundPolicy::Only(address) => from == address,
         }
     }
 }
 
-impl fmt::Debug for Router {
+impl fmt::Debug for Nat {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Router")
+        f.write_str("Nat")
     }
 }
 
-impl AsyncUdpSocket for Router {
+impl AsyncUdpSocket for Nat {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
         self.inner.clone().create_io_poller()
     }
@@ -54,7 +55,7 @@ impl AsyncUdpSocket for Router {
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         self.sent_to
             .lock()
-            .expect("nobody panics")
+            .expect("the lock is not poisoned")
             .insert(transmit.destination);
         self.inner.try_send(transmit)
     }
@@ -67,10 +68,10 @@ impl AsyncUdpSocket for Router {
     ) -> Poll<io::Result<usize>> {
         let count = ready!(self.inner.poll_recv(cx, buffers, metas))?;
         for meta in &mut metas[..count] {
-            if !self.lets_in(meta.addr) {
+            if !self.accepts(meta.addr) {
                 meta.len = 0;
             } else if meta.addr != self.relay {
-                self.straight.fetch_add(1, Ordering::Relaxed);
+                self.direct_packets.fetch_add(1, Ordering::Relaxed);
             }
         }
         Poll::Ready(Ok(count))

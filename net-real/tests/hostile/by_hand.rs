@@ -1,4 +1,4 @@
-//! A peer that speaks to a node by hand, message by message.
+//! A test peer that sends raw protocol messages to a node.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -14,14 +14,14 @@ use smalti_core::runtime::{
     BiStream, Connection, DialError, Endpoint, EndpointConfig, SendStream, Transport,
 };
 
-/// The network that it is admitted to.
+/// The network to which the test peer is admitted.
 pub(crate) const NETWORK: &str = "the network";
 
 pub(crate) fn loopback() -> [SocketAddr; 1] {
     [([127, 0, 0, 1], 0).into()]
 }
 
-/// Dials a node by hand.
+/// Dials a node from a plain endpoint.
 pub(crate) struct Dialer {
     endpoint: Arc<dyn Endpoint>,
     target: PeerAddr,
@@ -38,7 +38,7 @@ impl Dialer {
         let endpoint = QuicRuntime::new()
             .bind(config)
             .await
-            .expect("loopback can be listened on");
+            .expect("loopback has a free port");
         Self {
             endpoint,
             target: target.local().addr(),
@@ -80,16 +80,16 @@ impl Dialer {
         (connection, stream)
     }
 
-    /// Dials and is admitted.
+    /// Dials the node and completes admission.
     pub(crate) async fn enter(&self, protocol: Alpn) -> Arc<dyn Connection> {
         let (connection, (_send, mut recv)) = self.greet(protocol, NETWORK).await;
         let mut chunks = Vec::new();
         while poll_fn(|cx| recv.poll_read(cx, &mut chunks, 1_024))
             .await
-            .expect("the node says hello")
+            .expect("the node sends its hello")
             .is_some()
         {}
-        assert!(!chunks.is_empty(), "the node says hello");
+        assert!(!chunks.is_empty(), "the node sends its hello");
         connection
     }
 }
@@ -97,7 +97,7 @@ impl Dialer {
 pub(crate) async fn write(send: &mut Box<dyn SendStream>, bytes: &[u8]) {
     let mut chunk = [Bytes::copy_from_slice(bytes)];
     while !chunk[0].is_empty() {
-        // The node may have closed the connection already; the test looks at the code.
+        // The node may have closed the connection already. The test checks the close code.
         if poll_fn(|cx| send.poll_write(cx, &mut chunk)).await.is_err() {
             return;
         }

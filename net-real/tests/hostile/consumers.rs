@@ -1,6 +1,6 @@
-//! The codes under which a producer refuses and ends subscriptions that no consumer of this version brings about by
-//! itself, or only in a race: a peer asks by hand, over QUIC on loopback. The others are among the tests of streams in
-//! `basic`.
+//! Tests the close codes with which a producer refuses or ends subscriptions in cases that a
+//! regular consumer triggers only in a race, or never. A test peer sends raw requests over QUIC on
+//! loopback. The stream tests in `basic` cover the other codes.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -19,13 +19,13 @@ use smalti_messaging::streams::{
 
 use crate::by_hand::{Dialer, NETWORK, loopback, write};
 
-/// What every wait of these tests is bounded by. Nothing here should come near it.
+/// The timeout of every wait in these tests. No test should come close to it.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
     match tokio::time::timeout(PATIENCE, future).await {
         Ok(output) => output,
-        Err(_) => panic!("took too long: {what}"),
+        Err(_) => panic!("timed out waiting for: {what}"),
     }
 }
 
@@ -36,7 +36,7 @@ async fn node() -> Network {
     node.build().await.expect("loopback has a free port")
 }
 
-/// The producer's node has a peer that subscribes by hand.
+/// A peer of the producer's node that sends raw subscription requests.
 struct Peer {
     connection: Arc<dyn Connection>,
     asked: Subscribe,
@@ -61,7 +61,7 @@ impl Peer {
         Self { connection, asked }
     }
 
-    /// Subscribes as the consumer of this number.
+    /// Subscribes with the given consumer number.
     async fn ask(&self, consumer: u64, criteria: Option<Criteria>) -> (Subscription, Reply) {
         let asked = Subscribe {
             consumer: ConsumerNumber(consumer),
@@ -74,12 +74,12 @@ impl Peer {
             beginning: Beginning::Now,
             tickets: None,
         };
-        encode_frame(&asked, HANDSHAKE_LEN_MAX, &mut frame).expect("it fits");
+        encode_frame(&asked, HANDSHAKE_LEN_MAX, &mut frame).expect("the request fits in a frame");
         let mut stream = self
             .connection
             .open()
             .await
-            .expect("the node takes streams");
+            .expect("the node accepts streams");
         write(&mut stream.0, &frame).await;
         let mut subscription = Subscription {
             stream,
@@ -103,19 +103,19 @@ impl Subscription {
             if let Some(frame) = self.frames.next_frame().expect("a frame") {
                 return decode(&frame).expect("a reply");
             }
-            assert!(self.read().await.expect("the stream goes on"), "no reply");
+            assert!(self.read().await.expect("the stream is open"), "no reply");
         }
     }
 
-    /// The code under which it ends.
+    /// Waits for the subscription to end, and returns its close code.
     async fn code(&mut self) -> CloseCode {
         let end = async {
             loop {
                 match self.read().await {
                     Ok(true) => {}
-                    Ok(false) => panic!("it ends without a code"),
+                    Ok(false) => panic!("the stream ended without a code"),
                     Err(StreamError::Reset(code)) => return code,
-                    Err(other) => panic!("it ends in another way: {other}"),
+                    Err(other) => panic!("unexpected stream error: {other}"),
                 }
             }
         };
@@ -147,13 +147,13 @@ async fn more_criteria_than_a_producer_evaluates_are_refused_and_known_ones_are_
     let mut subscriptions = Vec::new();
     let max = loop {
         let number = subscriptions.len() as u64;
-        assert!(number < 1_000, "there is no limit");
+        assert!(number < 1_000, "the limit was not enforced");
         let (mut subscription, reply) = peer.ask(number, criteria(number)).await;
         match reply {
             Reply::Accepted(_) => subscriptions.push(subscription),
             Reply::Refused(refusal @ SubscriptionRefusal::TooManyCriteria { max }) => {
                 assert_eq!(refusal.code(), CloseCode::STREAM_NO_CAPACITY);
-                assert!(!subscription.read().await.expect("it ends in order"));
+                assert!(!subscription.read().await.expect("the stream ends cleanly"));
                 break max;
             }
             other => panic!("{other:?}"),
@@ -183,8 +183,8 @@ async fn who_waits_for_a_place_is_told_that_the_producer_ends() {
         CloseCode::STREAM_ENDED
     );
     let is_going_on = soon("the end", second.read()).await;
-    assert!(!is_going_on.expect("it ends in order"));
-    let ends = async { while first.read().await.expect("it ends in order") {} };
+    assert!(!is_going_on.expect("the stream ends cleanly"));
+    let ends = async { while first.read().await.expect("the stream ends cleanly") {} };
     soon("the end of the first", ends).await;
     let (_, reply) = peer.ask(3, None).await;
     assert_eq!(reply, Reply::Refused(SubscriptionRefusal::UnknownStream));

@@ -1,4 +1,5 @@
-//! Peers that do not keep to the protocol, over real QUIC on loopback. They measure what the process takes, so other tests are elsewhere.
+//! Tests with peers that violate the protocol, over real QUIC on loopback. Some measure the memory
+//! of the process, so other tests are in a separate binary.
 
 mod by_hand;
 mod consumers;

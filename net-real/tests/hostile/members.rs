@@ -1,5 +1,6 @@
-//! Members of a group face peers that know its id but not its key, its key but not the protocol, or its key but not the one that
-//! lets write: each is told why it is refused or closed, and the bonds of the others stay as they are.
+//! Tests group members against peers that know the group's id but not its key, know the key but
+//! violate the protocol, or know the key but not the write key. Each attacker receives a close
+//! code, and the bonds between the other members are unaffected.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -62,8 +63,8 @@ impl Pair {
         pair
     }
 
-    /// Lets an attacker of the node do what it can, in which it breaks the protocol so many times. The bond of the
-    /// two stays as it is.
+    /// Runs `attack` against the node, and asserts that the node counts `violations` protocol
+    /// violations and that the bond between the two members is unaffected.
     async fn withstands<F: Future<Output = ()>>(
         &self,
         violations: u64,
@@ -71,12 +72,12 @@ impl Pair {
     ) {
         let (before, counted) = (self.bond(), self.node.network.violations());
         attack(Attacker::new(&self.node).await).await;
-        assert_eq!(self.bond(), before, "the other's bond is another");
+        assert_eq!(self.bond(), before, "the bond between the members was disrupted");
         assert_eq!(self.node.network.violations(), counted + violations);
         assert_eq!(self.other.network.violations(), 0);
     }
 
-    /// Since when the bond is there, at each end.
+    /// Returns the time at which each end established the bond.
     fn bond(&self) -> [Option<Instant>; 2] {
         let (node, other) = (&self.node, &self.other);
         let (node_id, other_id) = (node.network.local().id(), other.network.local().id());
@@ -84,7 +85,7 @@ impl Pair {
     }
 }
 
-/// Acts as a member by hand.
+/// A peer that impersonates a member by sending raw frames.
 struct Attacker {
     endpoint: Arc<dyn Endpoint>,
     secret_key: SecretKey,
@@ -94,7 +95,7 @@ struct Attacker {
 
 impl Attacker {
     async fn new(target: &Member) -> Self {
-        // The node of the smaller id is the one that dials.
+        // The node with the smaller id dials.
         let node = target.network.local().id();
         let keys = (0..).map(|i| SecretKey::from(format!("attacker {i}").as_str()));
         let mut above = keys.filter(|key| key.peer_id() > node);
@@ -107,7 +108,7 @@ impl Attacker {
         let endpoint = QuicRuntime::new()
             .bind(config)
             .await
-            .expect("loopback can be listened on");
+            .expect("loopback has a free port");
         Self {
             endpoint,
             secret_key,
@@ -120,7 +121,7 @@ impl Attacker {
         self.secret_key.peer_id()
     }
 
-    /// Dials the node, is admitted, and opens a link.
+    /// Dials the node, completes admission, and opens a link.
     async fn link(&self) -> Link {
         let (node, addresses) = (self.target.id, self.target.addresses.clone());
         let dialled = self.endpoint.dial(Some(node), addresses, GROUPS_ALPN);
@@ -130,18 +131,18 @@ impl Attacker {
         hello
             .say(&by_hand::hello(&*connection, self.id(), by_hand::NETWORK))
             .await;
-        assert!(hello.hear().await.is_some(), "the node says hello");
+        assert!(hello.hear().await.is_some(), "the node sends its hello");
         let stream = connection.open().await.expect("a stream can be opened");
         Link::new(connection, stream)
     }
 
-    /// Waits for the node to dial, admits it, and takes the link that it opens.
+    /// Waits for the node to dial, admits it, and accepts the link that it opens.
     async fn accept(&self) -> Link {
         let accepted = self.endpoint.accept().await;
         let connection = accepted.expect("the endpoint is open");
-        let stream = connection.accept().await.expect("the node says hello");
+        let stream = connection.accept().await.expect("the node sends its hello");
         let mut hello = Link::new(connection.clone(), stream);
-        assert!(hello.hear().await.is_some(), "the node says hello");
+        assert!(hello.hear().await.is_some(), "the node sends its hello");
         hello
             .say(&by_hand::hello(&*connection, self.id(), by_hand::NETWORK))
             .await;
@@ -150,12 +151,12 @@ impl Attacker {
         Link::new(connection, stream)
     }
 
-    /// A frame with an offer in the node's group, as a member with `key` makes it for `link`.
+    /// Returns the bond offer that a member with `key` would send on `link` for the node's group.
     fn offer(&self, link: &Link, key: GroupKey) -> Bytes {
         self.offer_as(link, key, WriteAccess::Open)
     }
 
-    /// The same, with a proof of a write key.
+    /// Returns a bond offer like `offer`, with the write key proof for `access`.
     fn offer_as(&self, link: &Link, key: GroupKey, access: WriteAccess) -> Bytes {
         let rng = ChaCha8Rng::seed_from_u64(1);
         let mut bonds = Bonds::new(self.id(), Default::default(), rng);
@@ -214,7 +215,7 @@ impl Link {
     async fn say(&mut self, bytes: &[u8]) {
         let mut chunk = [Bytes::copy_from_slice(bytes)];
         while !chunk[0].is_empty() {
-            // The node may have closed the connection already; the test looks at the code.
+            // The node may have closed the connection already. The test checks the close code.
             let written = poll_fn(|cx| self.send.poll_write(cx, &mut chunk)).await;
             if written.is_err() {
                 return;
@@ -222,7 +223,7 @@ impl Link {
         }
     }
 
-    /// The next frame, until the end of the stream or of its connection.
+    /// Returns the next frame, or `None` once the stream or its connection has ended.
     async fn hear(&mut self) -> Option<Bytes> {
         loop {
             if let Some(frame) = self.frames.next_frame().expect("the node's frames fit") {
@@ -235,11 +236,11 @@ impl Link {
         }
     }
 
-    /// The next frame that has anything to do with a group.
+    /// Returns the next frame that contains more than pings and pongs.
     async fn hear_of_group(&mut self) -> Bytes {
         loop {
-            let frame = self.hear().await.expect("the node says something");
-            let items = decode(&frame).expect("the node keeps to the protocol");
+            let frame = self.hear().await.expect("the node sends a frame");
+            let items = decode(&frame).expect("the node follows the protocol");
             if !items
                 .iter()
                 .all(|item| matches!(item, Item::Ping(_) | Item::Pong(_)))
@@ -249,10 +250,10 @@ impl Link {
         }
     }
 
-    /// Waits until the node refuses the bond in `group`, with which code.
+    /// Waits until the node refuses a bond, and returns the group and the close code.
     async fn refusal(&mut self) -> (GroupId, CloseCode) {
         let frame = self.hear_of_group().await;
-        let items = decode(&frame).expect("the node keeps to the protocol");
+        let items = decode(&frame).expect("the node follows the protocol");
         let refusal = items.into_iter().find_map(|item| match item {
             Item::Refuse { group, code } => Some((group, code)),
             _ => None,
@@ -263,7 +264,7 @@ impl Link {
     /// Waits until the node has bonded.
     async fn bonded(&mut self) {
         let frame = self.hear_of_group().await;
-        let items = decode(&frame).expect("the node keeps to the protocol");
+        let items = decode(&frame).expect("the node follows the protocol");
         assert!(
             items
                 .iter()
@@ -275,25 +276,25 @@ impl Link {
     async fn close_code(&self) -> CloseCode {
         match self.connection.closed().await {
             ConnectionError::ClosedByPeer { code, .. } => code,
-            other => panic!("closed in another way: {other}"),
+            other => panic!("unexpected connection error: {other}"),
         }
     }
 }
 
-/// `body` as a frame.
+/// Encodes `body` as a frame.
 fn frame(body: &[u8]) -> Vec<u8> {
-    let len = u32::try_from(body.len()).expect("it is short");
+    let len = u32::try_from(body.len()).expect("the body is short");
     [&len.to_le_bytes(), body].concat()
 }
 
-/// A message of three bytes in `group`, written by hand.
+/// Encodes a three-byte message for `group` manually.
 fn message(group: GroupId) -> Vec<u8> {
     short_message(group, b"abc")
 }
 
 fn short_message(group: GroupId, payload: &[u8]) -> Vec<u8> {
-    let len = u8::try_from(payload.len()).expect("it is short");
-    assert!(len < 128, "longer ones have a longer length");
+    let len = u8::try_from(payload.len()).expect("the payload is short");
+    assert!(len < 128, "the length must fit in a one-byte varint");
     frame(&[&[5], &group.as_bytes()[..], &[len], payload].concat())
 }
 
@@ -337,7 +338,7 @@ async fn the_node_s_own_proof_is_refused() {
         let generation = None;
         let entry = PeerEntry::new(NetworkId::from("the network"), address)
             .with_group(attacker.group, GroupInfo { generation });
-        discovery.insert(entry).await.expect("there is room");
+        discovery.insert(entry).await.expect("the catalog has room");
         let mut link = attacker.accept().await;
         let offer = link.hear_of_group().await;
         link.say(&frame(&offer)).await;
@@ -361,7 +362,7 @@ async fn a_message_without_a_bond_closes_the_link() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn garbage_of_a_bonded_member_closes_its_link() {
     let pair = Pair::new().await;
-    // Something that is no item, and an item whose payload is longer than its frame.
+    // An invalid item, and an item whose payload is longer than its frame.
     for garbage in [&[0xee; 40][..], &[5; 34]] {
         pair.withstands(1, async |attacker: Attacker| {
             let mut link = attacker.link().await;
@@ -426,12 +427,13 @@ async fn a_proof_of_the_write_key_of_another_connection_is_refused() {
         let offer = attacker.offer_as(&first, KEY, WriteAccess::Writer(WRITE_KEY));
         first.say(&offer).await;
         first.bonded().await;
-        // It proves the group's key anew, and has recorded the rest.
-        let recorded = decode(&offer.slice(4..)).expect("it is a frame");
+        // The attacker sends a fresh proof of the group key, and replays the recorded write key
+        // proof.
+        let recorded = decode(&offer.slice(4..)).expect("the offer is a valid frame");
         let [Item::Offer { write, .. }] = recorded[..] else {
             panic!("{recorded:?}");
         };
-        let signature = smalti_base::wire::encode(&write.expect("it may write"));
+        let signature = smalti_base::wire::encode(&write.expect("the offer has a write key proof"));
         let signature = signature.expect("a signature can be encoded");
         let mut second = attacker.link().await;
         let fresh = attacker.offer_as(&second, KEY, WriteAccess::Writer(WRITE_KEY));
@@ -490,7 +492,7 @@ async fn a_member_without_the_write_key_that_speaks_as_a_writer_loses_its_link()
                 relay: None,
                 message,
             };
-            let payload = smalti_base::wire::encode(&envelope).expect("it can be encoded");
+            let payload = smalti_base::wire::encode(&envelope).expect("the envelope can be encoded");
             link.say(&short_message(attacker.group, &payload)).await;
             assert_eq!(link.close_code().await, CloseCode::GROUP_NOT_WRITER);
         })
@@ -498,10 +500,10 @@ async fn a_member_without_the_write_key_that_speaks_as_a_writer_loses_its_link()
     }
     let after = pair.node.joined.status();
     let gist = |status: &GroupStatus| (status.generation, status.term, status.leader);
-    assert_eq!(gist(&after), gist(&before), "nobody was disturbed");
+    assert_eq!(gist(&after), gist(&before), "the group was disrupted");
 }
 
-/// A node in the group. The only part that knows how groups are joined.
+/// A node in the group. This is the only type here that depends on how groups are joined.
 struct Member {
     network: Network,
     group: GroupId,
@@ -510,8 +512,8 @@ struct Member {
 
 impl Member {
     async fn join(name: &str, bootstrap: Option<PeerAddr>, write_key: Option<WriteKey>) -> Self {
-        // One of two members dials, not both: a bond that is made anew on the better of two links would look like
-        // one that was disturbed.
+        // Only one of the two members dials. Otherwise the bond could move to the better of two
+        // links, which would look like a disruption.
         let bonds = BondsConfig::default().with_second_dial_delay(Duration::from_secs(3_600));
         let config = Config::builder().with_bootstrap(Vec::from_iter(bootstrap));
         let network = NetworkBuilder::new("the network")
@@ -521,7 +523,7 @@ impl Member {
             .with_groups(bonds)
             .build_on(Arc::new(QuicRuntime::new()))
             .await
-            .expect("loopback can be listened on");
+            .expect("loopback has a free port");
         let mut builder = network.groups().with_key(KEY);
         if let Some(key) = write_key {
             builder = builder.with_write_key(key);

@@ -1,5 +1,5 @@
-//! A node faces peers that do not keep to the protocol: each is told why it is closed, and nobody else
-//! notices.
+//! Tests a node against peers that violate the protocol. Each such peer receives a close code, and
+//! other peers are unaffected.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -31,13 +31,13 @@ async fn node() -> Network {
         .with_addresses(loopback())
         .build_on(Arc::new(QuicRuntime::new()))
         .await
-        .expect("loopback can be listened on")
+        .expect("loopback has a free port")
 }
 
 async fn close_code(connection: &Arc<dyn Connection>) -> CloseCode {
     match connection.closed().await {
         ConnectionError::ClosedByPeer { code, .. } => code,
-        other => panic!("closed in another way: {other}"),
+        other => panic!("unexpected connection error: {other}"),
     }
 }
 
@@ -96,7 +96,7 @@ async fn a_stranger_that_is_dialed_does_not_receive_the_network_id() {
     let (hello, id) = (chunks.concat(), node.network_id());
     assert!(hello.len() > 32);
     assert!(!hello.windows(32).any(|bytes| bytes == id.as_bytes()));
-    // The stranger cannot use the proof as its own.
+    // The stranger cannot reflect the node's proof back to it.
     write(&mut send, &hello).await;
     assert_eq!(close_code(&connection).await, CloseCode::NOT_ADMITTED);
 }
@@ -210,7 +210,7 @@ async fn others_are_served_while_a_thousand_hostile_streams_hang() {
     let before = resident_bytes();
     for round in 0..100 {
         let protocol = PROTOCOLS[round % PROTOCOLS.len()];
-        // Announces a frame of the greatest length and leaves it there.
+        // Announces a frame of the maximum length and never completes it.
         let (connection, stream) = dialer.say(protocol, &[0, 16, 0, 0, 1]).await;
         held.push((connection, stream));
     }
@@ -224,7 +224,7 @@ async fn others_are_served_while_a_thousand_hostile_streams_hang() {
     let grown = resident_bytes().saturating_sub(before);
     assert!(
         grown < 64 << 20,
-        "100 hanging connections, both ends of them, took {grown} bytes"
+        "both ends of 100 stalled connections used {grown} bytes"
     );
 
     let config = Config::builder().with_bootstrap(node.local().addr());
@@ -233,7 +233,7 @@ async fn others_are_served_while_a_thousand_hostile_streams_hang() {
         .with_discovery(config)
         .build_on(Arc::new(QuicRuntime::new()))
         .await
-        .expect("loopback can be listened on");
+        .expect("loopback has a free port");
     let mut catalog = node.discovery().catalog_watch();
     let id = other.local().id();
     catalog
@@ -242,13 +242,13 @@ async fn others_are_served_while_a_thousand_hostile_streams_hang() {
         .expect("the node runs");
 }
 
-/// The memory of this process, both ends of all connections included.
+/// Returns the resident memory of this process, which includes both ends of all connections.
 fn resident_bytes() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").expect("Linux tells");
+    let status = std::fs::read_to_string("/proc/self/status").expect("/proc/self/status is readable");
     let line = status
         .lines()
         .find(|line| line.starts_with("VmRSS:"))
-        .expect("Linux tells");
+        .expect("the status contains VmRSS");
     let kib: u64 = line
         .split_whitespace()
         .nth(1)

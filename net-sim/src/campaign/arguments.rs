@@ -1,4 +1,4 @@
-//! The command line.
+//! The command-line arguments.
 
 use std::num::NonZeroUsize;
 use std::ops::Range;
@@ -10,59 +10,57 @@ use serde::{Deserialize, Serialize};
 use super::Options;
 use crate::seeds::{Seeds, parse_range};
 
-/// What a campaign can be asked for, as subcommands of a program.
+/// The subcommands of a campaign binary.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Lists the scenarios.
+    /// List the scenarios.
     List,
-    /// Runs a scenario over many seeds.
+    /// Run a scenario for many seeds.
     ///
-    /// Prints a line for each seed that fails, with the cause and the command that replays it; then
-    /// how fast it went, and which rare states no seed has reached; last how many seeds there were
-    /// and how many failed.
+    /// Prints the cause and the replay command for each seed that fails. Then prints the simulation
+    /// speed, the coverage points that no seed reached, and the numbers of seeds and failures.
     Run(RunArguments),
-    /// Runs one seed again and prints its trace hash.
+    /// Replay one seed and print its trace hash.
     Replay(ReplayArguments),
-    /// Makes the failure of a seed smaller.
+    /// Shrink the failure of a seed.
     ///
-    /// Runs the seed again and again, with a calmer network, fewer operations of clients and fewer
-    /// of the faults that struck, for as long as it fails in the same way. Prints the smallest list
-    /// of faults found, and saves it for `replay --schedule`.
+    /// Reruns the seed with fewer network faults, client operations and injected faults for as long
+    /// as it fails in the same way. Prints the smallest fault schedule that was found, and saves it
+    /// for `replay --schedule`.
     Shrink(ShrinkArguments),
-    /// Runs each seed twice and compares the traces.
+    /// Run each seed twice and compare the traces.
     ///
-    /// All seeds run once, and then again on other threads and in another order, beside other
-    /// seeds. Where two traces differ, the first event that does is printed. A seed that fails
-    /// counts as a failure too.
+    /// Runs all seeds once, and then again in a different order, on other threads and alongside
+    /// other seeds. If two traces differ, prints the first differing event. A seed whose run fails
+    /// also counts as a failure.
     CheckDeterminism(RunArguments),
 }
 
-/// What a run is a function of, besides its scenario and its seed.
+/// The parameters that determine a run, in addition to the scenario and the seed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Args)]
 pub(super) struct Shape {
-    /// Another number of nodes than the scenario's own. The same seed is then another run.
+    /// Override the number of nodes, which changes the run of each seed.
     #[arg(long, value_name = "N")]
     pub(super) nodes: Option<u32>,
-    /// Runs whole nodes with production's QUIC stack and stores, over the simulated network and disks. It is several times
-    /// slower.
+    /// Use the production QUIC stack and stores, which is several times slower.
     #[arg(long)]
     #[serde(default)]
     pub(super) full_stack: bool,
-    /// Has all members break a rule, by its name: the failures of deliberate bugs can be looked at and made smaller, too.
+    /// Enable a deliberate bug on all members, to replay or shrink its failures.
     #[cfg(feature = "testing")]
     #[arg(long, value_name = "NAME", value_parser = mutant)]
     #[serde(skip)]
     pub(super) mutant: Option<smalti_base::Mutant>,
 }
 
-/// The deliberate bug that is called so.
+/// Parses the name of a mutant.
 #[cfg(feature = "testing")]
 fn mutant(name: &str) -> Result<smalti_base::Mutant, String> {
     let all = smalti_base::Mutant::ALL.iter();
     let found = all
         .map(|(mutant, _)| *mutant)
         .find(|it| format!("{it:?}") == name);
-    found.ok_or_else(|| format!("there is no mutant {name}"))
+    found.ok_or_else(|| format!("unknown mutant {name}"))
 }
 
 impl Shape {
@@ -79,12 +77,12 @@ impl Shape {
 
 #[derive(Clone, Debug, Args)]
 pub struct RunArguments {
-    /// The scenario, or `all`.
+    /// The name of the scenario, or `all`.
     pub(super) scenario: String,
-    /// The seeds, as FIRST..END (END is not among them), or a single one.
+    /// The seeds, as FIRST..END (END is exclusive) or a single seed.
     #[arg(long, value_name = "RANGE", default_value = "0..100")]
     pub(super) seeds: Seeds,
-    /// How many seeds run at the same time [default: one for each processor].
+    /// The number of seeds to run in parallel [default: one per core].
     #[arg(long, short, value_name = "N")]
     pub(super) jobs: Option<NonZeroUsize>,
     #[command(flatten)]
@@ -93,42 +91,41 @@ pub struct RunArguments {
 
 #[derive(Clone, Debug, Args)]
 pub struct ReplayArguments {
-    /// The scenario.
+    /// The name of the scenario.
     pub(super) scenario: String,
-    /// The seed.
+    /// The seed to replay.
     #[arg(long)]
     pub(super) seed: u64,
     #[command(flatten)]
     pub(super) shape: Shape,
-    /// Prints the trace, or the events numbered FIRST..END of it. A whole trace may have millions
-    /// of lines.
+    /// Print the trace, or only the events FIRST..END. A full trace may have millions of lines.
     #[arg(long, value_name = "RANGE", num_args = 0..=1, require_equals = true,
         default_missing_value = "0..18446744073709551615", value_parser = parse_range)]
     pub(super) dump: Option<Range<u64>>,
-    /// Prints what was drawn from the seed, and every fault that struck.
+    /// Print the generated parameters and every injected fault.
     #[arg(long)]
     pub(super) faults: bool,
-    /// Runs it with the faults, the number of nodes and the operations of a file that `shrink` saved.
+    /// Use the faults, node count and operations from a file that `shrink` saved.
     #[arg(long, value_name = "FILE", conflicts_with = "nodes")]
     pub(super) schedule: Option<PathBuf>,
-    /// Writes what the hosts log to standard error, each line with the simulated time and the host.
+    /// Print the logs of the hosts to standard error, with the simulated time and the host.
     #[arg(long, value_name = "FILTER", num_args = 0..=1, require_equals = true, default_missing_value = "debug")]
     pub(super) log: Option<String>,
 }
 
 #[derive(Clone, Debug, Args)]
 pub struct ShrinkArguments {
-    /// The scenario.
+    /// The name of the scenario.
     pub(super) scenario: String,
-    /// The seed.
+    /// The seed to shrink.
     #[arg(long)]
     pub(super) seed: u64,
     #[command(flatten)]
     pub(super) shape: Shape,
-    /// The most runs that it may take.
+    /// The maximum number of runs.
     #[arg(long, value_name = "N", default_value_t = 1_000)]
     pub(super) runs: u32,
-    /// Where the smallest schedule is saved [default: SCENARIO-SEED.json].
+    /// The file for the shrunk schedule [default: SCENARIO-SEED.json].
     #[arg(long, value_name = "FILE")]
     pub(super) output: Option<PathBuf>,
 }

@@ -8,8 +8,8 @@ use super::workers::{Order, for_each_seed, run_seed};
 use super::{Campaign, Options, Scenario, UsageError};
 use crate::trace::Trace;
 
-/// Runs all seeds, and then all of them again in another order. `true` where no seed failed and all
-/// traces were the same.
+/// Runs all seeds twice, in different orders. Returns `true` if no seed failed and all traces
+/// matched.
 pub(super) fn check(
     arguments: &RunArguments,
     selected: &[&dyn Scenario],
@@ -25,7 +25,7 @@ pub(super) fn check(
     Ok(Ok(failures == 0))
 }
 
-/// How many seeds of a scenario have failed, or were not the same twice.
+/// Returns the number of seeds of a scenario that failed or were not deterministic.
 fn check_scenario(
     scenario: &dyn Scenario,
     arguments: &RunArguments,
@@ -65,7 +65,7 @@ fn check_scenario(
         },
         |finished| {
             let (seed, (failure, difference)) = (finished.seed, finished.result);
-            // What fails both times is told of once.
+            // Report a seed only once if it fails both times.
             if let Some(cause) = failure
                 && failed.insert(seed)
             {
@@ -81,7 +81,8 @@ fn check_scenario(
     Ok(failed.len())
 }
 
-/// Where two traces of `seed` first differ; `None` where they do not.
+/// Describes the first difference between two traces of `seed`, or returns `None` if they are
+/// equal.
 fn difference(
     scenario: &dyn Scenario,
     seed: u64,
@@ -98,7 +99,8 @@ fn difference(
     Some(match third.first_different_lines(&fourth) {
         Some([ours, theirs]) => format!("'{ours}' and '{theirs}'"),
         None => format!(
-            "hashes {:016x} and {:016x} after {} and {} events, and not when run again",
+            "hashes {:016x} and {:016x} after {} and {} events; further runs did not reproduce \
+             the difference",
             first.hash(),
             second.hash(),
             first.events(),

@@ -1,29 +1,31 @@
-//! Campaigns: scenarios over many seeds, and one seed again, as a program.
+//! Campaigns, which run scenarios for many seeds from a command-line binary.
 //!
-//! Where [`check`](crate::check()) is a test, this is what runs through the night: it goes on after a failure, says how fast it was and which rare
-//! states no seed has reached, compares the traces of seeds that run twice, and makes a failure smaller.
+//! [`check`](crate::check()) suits tests, whereas a campaign suits long runs such as nightly jobs.
+//! A campaign continues after a failure, and reports its speed and the coverage points that no seed
+//! reached. It can also replay a seed, shrink a failure, and check determinism by running each seed
+//! twice. Run the binary with `--help` for details.
 //!
+//! # Examples
 //! ```no_run
 //! use std::process::ExitCode;
 //!
 //! use smalti_sim::Simulation;
 //! use smalti_sim::campaign::{self, Simulated};
 //!
-//! fn meeting(seed: u64) -> Simulation {
+//! fn discovery(seed: u64) -> Simulation {
 //!     Simulation::new(seed)
 //!         .host("alice", |network| async move {
-//!             network.discovery().catalog_watch().wait_for(|catalog| catalog.peers_count() == 1).await?;
+//!             let mut catalog = network.discovery().catalog_watch();
+//!             catalog.wait_for(|catalog| catalog.peers_count() == 1).await?;
 //!             Ok(())
 //!         })
 //!         .service("bob", |_network| std::future::pending())
 //! }
 //!
 //! fn main() -> ExitCode {
-//!     campaign::main(&[&Simulated::new("meeting", "two nodes find each other", meeting)])
+//!     campaign::main(&[&Simulated::new("discovery", "two nodes find each other", discovery)])
 //! }
 //! ```
-//!
-//! The program explains itself by `--help`.
 
 mod arguments;
 mod determinism;
@@ -58,17 +60,17 @@ pub use self::simulated::{Simulated, run_simulation};
 pub use self::workers::{Finished, Order, for_each_seed, run_seed};
 pub use crate::stopwatch::Stopwatch;
 
-/// No seed failed.
+/// The exit code if no seed failed.
 const PASSED: u8 = 0;
-/// Some seed failed.
+/// The exit code if at least one seed failed.
 const FAILED: u8 = 1;
-/// What was asked for makes no sense.
+/// The exit code for invalid arguments.
 const MISUSED: u8 = 2;
 
-/// Runs seeded scenarios over whole clusters, in simulation.
+/// Run seeded cluster scenarios in simulation.
 ///
-/// A run is a function of its seed: what fails once fails again when it is replayed. The exit code
-/// is 0 where no seed failed, 1 where one did, and 2 where the arguments make no sense.
+/// A run is determined by its seed, so every failure can be replayed. The exit code is 0 if no seed
+/// failed, 1 if a seed failed, and 2 if the arguments are invalid.
 #[derive(Debug, Parser)]
 #[command(name = "campaign", version, max_term_width = 100)]
 struct Arguments {
@@ -76,21 +78,24 @@ struct Arguments {
     command: Command,
 }
 
-/// Does what the arguments of this program ask for. Results go to standard output, progress and mistakes in the arguments to
-/// standard error. The exit code is 0 where no seed failed, 1 where one did, and 2 where the arguments make no sense.
+/// Runs the command in the arguments of this process. See the [module](self) for an example.
+///
+/// Results are written to standard output, and progress and usage errors to standard error. The
+/// exit code is 0 if no seed failed, 1 if a seed failed, and 2 if the arguments are invalid.
 #[must_use]
 pub fn main(scenarios: &[&dyn Scenario]) -> ExitCode {
     let out = &mut io::stdout().lock();
     exit_code(answer(std::env::args_os(), scenarios, out))
 }
 
-/// The exit code of a program that has [answered](run_with_output) so.
+/// Converts the result of [`run_with_output`] into an exit code, and prints the error if there is
+/// one.
 #[must_use]
 pub fn exit_code(answered: io::Result<u8>) -> ExitCode {
     match answered {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
-            eprintln!("campaign: the output cannot be written: {error}");
+            eprintln!("campaign: failed to write the output: {error}");
             ExitCode::FAILURE
         }
     }
@@ -109,15 +114,16 @@ fn answer(
     )
 }
 
-/// Runs a campaign binary that has additional subcommands, and returns its exit code. `arguments`
-/// starts with the name of the binary. `execute` runs the parsed command, and returns `true` if no
-/// seed failed.
+/// Runs a campaign binary that has additional subcommands, and returns its exit code.
 ///
-/// Where whoever reads `out` has gone (a broken pipe), the seeds run on in silence, so that the exit
-/// code is the same as if all had been read.
+/// `arguments` starts with the name of the binary. `carry_out` runs the parsed command, and returns
+/// `true` if no seed failed.
+///
+/// If `out` is a broken pipe, the seeds continue without output, so that the exit code is
+/// unaffected.
 ///
 /// # Errors
-/// Where `out` cannot be written for any other reason.
+/// Returns an error if writing to `out` fails for any other reason.
 pub fn run_with_output<A: Parser>(
     arguments: impl IntoIterator<Item = OsString>,
     scenarios: &[&dyn Scenario],
@@ -151,7 +157,7 @@ pub fn run_with_output<A: Parser>(
     })
 }
 
-/// The command that runs this program, as cargo has built it.
+/// Returns the cargo command that runs this binary.
 fn called_by(program: &OsStr) -> String {
     let program = Path::new(program);
     let is_example = program.parent().is_some_and(|it| it.ends_with("examples"));
@@ -160,7 +166,7 @@ fn called_by(program: &OsStr) -> String {
     format!("cargo run --release --{kind} {name} --")
 }
 
-/// Scenarios, and the program that runs them.
+/// A set of scenarios, with the command that runs their binary.
 pub struct Campaign<'a> {
     scenarios: &'a [&'a dyn Scenario],
     program: String,
@@ -173,10 +179,11 @@ impl<'a> std::fmt::Debug for Campaign<'a> {
 }
 
 impl<'a> Campaign<'a> {
-    /// Does what was asked for. `true` where no seed failed.
+    /// Executes `command`, and returns `true` if no seed failed.
     ///
     /// # Errors
-    /// Where `out` cannot be written. Within the result: where what is asked for makes no sense.
+    /// The outer result is an error if writing to `out` fails. The inner result is a [`UsageError`]
+    /// if the command is invalid.
     pub fn execute(
         &self,
         command: &Command,
@@ -202,7 +209,7 @@ impl<'a> Campaign<'a> {
         }
     }
 
-    /// Hands the scenarios that `name` means to `act`, unless that makes no sense.
+    /// Calls `act` with the scenarios that `name` selects, or returns a usage error.
     fn with_selected(
         &self,
         name: &str,
@@ -226,7 +233,7 @@ impl<'a> Campaign<'a> {
         Ok(Ok(true))
     }
 
-    /// The command that runs a seed again.
+    /// Returns the command that replays a seed.
     fn replay_command(&self, scenario: &dyn Scenario, seed: u64, shape: Shape) -> String {
         let (program, name) = (&self.program, scenario.name());
         let nodes = shape.nodes.map(|nodes| format!(" --nodes {nodes}"));
@@ -235,7 +242,7 @@ impl<'a> Campaign<'a> {
         format!("{program} replay {name} --seed {seed}{nodes}{depth}")
     }
 
-    /// The scenarios that `name` means: one, or all.
+    /// Returns the scenario `name`, or all applicable scenarios if `name` is `all`.
     fn select(&self, name: &str, shape: Shape) -> Result<Vec<&'a dyn Scenario>, UsageError> {
         let is_asked = |scenario: &&&dyn Scenario| match name {
             "all" => scenario.runs_full_nodes() || !shape.full_stack,
@@ -272,71 +279,72 @@ impl<'a> Campaign<'a> {
     }
 }
 
-/// What is asked for cannot be done.
+/// The error for a command that cannot be executed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum UsageError {
-    /// There is no such scenario.
-    #[error("there is no scenario '{name}'; the scenarios are {}", .known.join(", "))]
+    /// No scenario has the requested name.
+    #[error("unknown scenario '{name}'; the scenarios are {}", .known.join(", "))]
     UnknownScenario {
-        /// What was asked for.
+        /// The requested name.
         name: String,
-        /// Those that there are.
+        /// The names of all scenarios.
         known: Vec<&'static str>,
     },
-    /// The scenario does not take so many nodes.
-    #[error("{scenario} takes {min} to {max} nodes, not {nodes}")]
+    /// The scenario does not support the requested number of nodes.
+    #[error("{scenario} requires {min} to {max} nodes, not {nodes}")]
     Nodes {
-        /// Which.
+        /// The name of the scenario.
         scenario: &'static str,
-        /// What was asked for.
+        /// The requested number of nodes.
         nodes: u32,
-        /// The fewest that it takes.
+        /// The minimum number of nodes.
         min: u32,
-        /// The most.
+        /// The maximum number of nodes.
         max: u32,
     },
-    /// It takes no other faults than its own.
-    #[error("{scenario} draws its faults itself and takes no other ones")]
+    /// The scenario does not accept a fault schedule, so its failures cannot be shrunk.
+    #[error("{scenario} generates its own faults and does not accept a fault schedule")]
     FixedFaults {
-        /// Which.
+        /// The name of the scenario.
         scenario: &'static str,
     },
     /// The scenario does not support `--full-stack`.
     #[error("{scenario} runs only state machines and does not support --full-stack")]
     SansIo {
-        /// Which.
+        /// The name of the scenario.
         scenario: &'static str,
     },
-    /// The seed does not fail.
-    #[error("{scenario} with seed {seed} passes: there is nothing to make smaller")]
+    /// The seed passes, so there is no failure to shrink.
+    #[error("{scenario} passes with seed {seed}, so there is nothing to shrink")]
     Passes {
-        /// Which.
+        /// The name of the scenario.
         scenario: &'static str,
         /// The seed.
         seed: u64,
     },
-    /// It does not fail with the faults that it has recorded.
+    /// Replaying the recorded faults does not reproduce the failure.
     #[error(
-        "{scenario} with seed {seed} fails with '{drawn}', but not with the faults it has recorded: it is no function of them"
+        "{scenario} fails with seed {seed} ('{drawn}'), but replaying the recorded faults does \
+         not reproduce the failure"
     )]
     NotReproduced {
-        /// Which.
+        /// The name of the scenario.
         scenario: &'static str,
         /// The seed.
         seed: u64,
-        /// How it fails with the faults that are drawn.
+        /// The failure of the original run.
         drawn: String,
     },
-    /// A file cannot be read or written, or is none of this run.
+    /// A schedule file cannot be read or written, or belongs to another scenario or seed.
     #[error("{}: {cause}", .file.display())]
     Schedule {
-        /// The file.
+        /// The path of the file.
         file: PathBuf,
-        /// Why.
+        /// A description of the problem.
         cause: String,
     },
-    /// Something else, in words.
+    /// Any other error, as a message.
     #[error("{0}")]
     Other(String),
 }

@@ -1,11 +1,10 @@
-//! Output that nobody may be left to read.
+//! Output that tolerates a broken pipe.
 
 use std::io::{self, Write};
 
-/// Writes to another writer for as long as its reader stays.
+/// A writer that discards its output once the reader has closed the pipe, as `head` does.
 ///
-/// Once whoever reads has gone, as `head` does, what is written is dropped: the seeds still run, so
-/// that the exit code tells of all of them.
+/// The remaining seeds still run, so that the exit code covers all of them.
 pub(super) struct WhileRead<'a, W> {
     inner: &'a mut W,
     gone: bool,
@@ -16,7 +15,7 @@ impl<'a, W: Write> WhileRead<'a, W> {
         Self { inner, gone: false }
     }
 
-    /// Does something with the writer; gives `otherwise` where the reader has gone.
+    /// Calls `work` with the writer, or returns `otherwise` if the pipe is broken.
     fn unless_gone<T>(
         &mut self,
         otherwise: T,

@@ -1,4 +1,4 @@
-//! Panics as findings: each fails its own seed, and says where it was.
+//! Converts a panic into a failure of its seed, including the source location.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -6,14 +6,18 @@ use std::panic::{self, AssertUnwindSafe};
 use std::sync::Once;
 
 thread_local! {
-    /// While this thread catches panics: what the last one said and where it was.
+    /// The message and location of the last panic. The outer `Option` is `None` unless this thread
+    /// is catching panics.
     static CAUGHT: RefCell<Option<Option<String>>> = const { RefCell::new(None) };
 }
 
-/// Runs `body`; a panic in it becomes an error that says what and where, and is not printed.
+/// Runs `body` and catches any panic without printing it.
 ///
-/// Whatever `body` borrows may be left half changed by a panic: look at it, but do not go on with
-/// it.
+/// A panic may leave the data that `body` borrows in an inconsistent state. That data can be
+/// inspected, but should not be used further.
+///
+/// # Errors
+/// Returns the message and source location of the panic if `body` panics.
 pub fn catch<T>(body: impl FnOnce() -> T) -> Result<T, String> {
     install_hook();
     let outer = CAUGHT.replace(Some(None));
@@ -49,7 +53,7 @@ fn text_of(payload: &(dyn Any + Send)) -> String {
     } else if let Some(text) = payload.downcast_ref::<String>() {
         text.clone()
     } else {
-        "something that is no text".to_owned()
+        "a non-string payload".to_owned()
     }
 }
 

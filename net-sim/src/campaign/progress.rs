@@ -1,9 +1,9 @@
-//! How far a command has come.
+//! Progress reporting for commands.
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
-/// Says on standard error how far it has come: a bar on a terminal, else a line each tenth of the
-/// way.
+/// A progress indicator on standard error. It shows a bar on a terminal, and otherwise prints a
+/// line after each tenth of the seeds.
 pub struct Progress {
     name: &'static str,
     seeds: u64,
@@ -17,12 +17,11 @@ impl std::fmt::Debug for Progress {
 }
 
 impl Progress {
-    /// Begins, for so many seeds under this name.
+    /// Creates an indicator with the label `name` for a total of `seeds` seeds.
     pub fn new(name: &'static str, seeds: u64) -> Self {
         let bar = ProgressBar::with_draw_target(Some(seeds), ProgressDrawTarget::stderr());
         let style = "{prefix} [{bar:40}] {pos}/{len} seeds, {msg} failures, {eta} left";
-        // A style that does not parse would be seen at once in every run; the default one does as
-        // well.
+        // Fall back to the default style. An invalid template would be noticed in any run.
         if let Ok(style) = ProgressStyle::with_template(style) {
             bar.set_style(style.progress_chars("=> "));
         }
@@ -31,7 +30,7 @@ impl Progress {
         Self { name, seeds, bar }
     }
 
-    /// So many seeds have run by now, and so many have failed.
+    /// Sets the numbers of completed and failed seeds.
     pub fn step(&self, seeds: u64, failures: u64) {
         if !self.bar.is_hidden() {
             self.bar.set_message(failures.to_string());
@@ -44,12 +43,12 @@ impl Progress {
         }
     }
 
-    /// Prints something else in between.
+    /// Hides the bar while `print` writes other output.
     pub fn pause<T>(&self, print: impl FnOnce() -> T) -> T {
         self.bar.suspend(print)
     }
 
-    /// All is done.
+    /// Removes the bar.
     pub fn end(&self) {
         self.bar.finish_and_clear();
     }

@@ -9,7 +9,7 @@ use super::{Options, Outcome, Scenario, UsageError};
 use crate::cluster::log_to_stderr;
 use crate::names::Names;
 
-/// Runs one seed of one scenario. `true` where it did not fail.
+/// Replays one seed of the selected scenarios. Returns `true` if no run failed.
 pub(super) fn replay(
     arguments: &ReplayArguments,
     selected: &[&dyn Scenario],
@@ -49,7 +49,7 @@ fn print(
     outcome: &Outcome,
     out: &mut impl Write,
 ) -> io::Result<()> {
-    // A scenario may draw how many nodes it has, so only what was asked for is known here.
+    // A scenario may derive its node count from the seed, so only an explicit count is known here.
     let nodes = options.nodes.map(|nodes| format!(", {nodes} nodes"));
     writeln!(
         out,
@@ -63,13 +63,13 @@ fn print(
     }
     if arguments.faults {
         for line in &outcome.generated {
-            writeln!(out, "drawn: {line}")?;
+            writeln!(out, "generated: {line}")?;
         }
         let mut effects = outcome.effects.iter();
         for fault in &outcome.faults {
             match effects.next() {
                 Some(touched) if fault.is_disruptive() => {
-                    writeln!(out, "fault: {fault} (has touched {touched})")?;
+                    writeln!(out, "fault: {fault} (effects: {touched})")?;
                 }
                 _ => writeln!(out, "fault: {fault}")?,
             }

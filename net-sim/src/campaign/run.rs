@@ -12,10 +12,10 @@ use super::{Campaign, Outcome, Scenario, UsageError};
 use crate::interrupt::{LastWords, Results, lock};
 use crate::runner::Totals;
 
-/// With fewer seeds nothing can be said of how often something happens.
+/// The minimum number of seeds for a meaningful estimate of a frequency.
 const SEEDS_TO_JUDGE: u64 = 1_000;
 
-/// Runs the scenarios asked for. `true` where no seed failed.
+/// Runs the selected scenarios. Returns `true` if no seed failed.
 pub(super) fn run(
     arguments: &RunArguments,
     selected: &[&dyn Scenario],
@@ -40,13 +40,13 @@ pub(super) fn run(
     Ok(Ok(failures == 0))
 }
 
-/// So many of something.
+/// Formats a count with a noun in the singular or plural.
 fn counted(count: u64, what: &str) -> String {
     let plural = if count == 1 { "" } else { "s" };
     format!("{count} {what}{plural}")
 }
 
-/// What all seeds of a scenario have given together.
+/// The totals over all seeds of a scenario.
 #[derive(Default)]
 struct Tally {
     seeds: u64,
@@ -55,7 +55,7 @@ struct Tally {
     simulated: Duration,
     taken: Duration,
     totals: Totals,
-    /// How many seeds have reached each state.
+    /// The number of seeds that reached each coverage point.
     seeds_with: BTreeMap<&'static str, u64>,
 }
 
@@ -74,14 +74,14 @@ impl Tally {
         }
     }
 
-    /// Whether more seeds have reached a state than the scenario allows.
+    /// Returns whether more seeds reached `state` than the scenario allows.
     fn is_excessive(&self, state: &str, limit_ppm: u32) -> bool {
         let excused = self.seeds_with.get(state).copied().unwrap_or_default();
         self.seeds >= SEEDS_TO_JUDGE
             && excused.saturating_mul(1_000_000) > self.seeds.saturating_mul(u64::from(limit_ppm))
     }
 
-    /// How many excuses were made too often.
+    /// Returns the number of exemptions that exceeded their limit.
     fn excessive(&self, scenario: &dyn Scenario) -> u64 {
         let excuses = scenario.excuses().iter();
         let excessive = excuses.filter(|(state, limit)| self.is_excessive(state, *limit));
@@ -93,7 +93,7 @@ impl Tally {
         writeln!(
             out,
             "{}: {:.0} simulated seconds, {} events; \
-             for each second of one core {:.1} simulated seconds, {:.0} events",
+             per CPU second: {:.1} simulated seconds, {:.0} events",
             scenario.name(),
             self.simulated.as_secs_f64(),
             self.events,
@@ -104,7 +104,7 @@ impl Tally {
         if idle > 0 {
             writeln!(
                 out,
-                "{}: {idle} of {faults} faults have changed nothing",
+                "{}: {idle} of {faults} faults had no effect",
                 scenario.name()
             )?;
         }
@@ -112,13 +112,14 @@ impl Tally {
             let excused = self.seeds_with.get(state).copied().unwrap_or_default();
             if excused > 0 {
                 let verdict = if self.is_excessive(state, *limit) {
-                    "too often: failed"
+                    "too often, failed"
                 } else {
                     "allowed"
                 };
                 writeln!(
                     out,
-                    "{}: {excused} of {} seeds are excused from some checks ({verdict}, up to {} in a hundred may be): {state}",
+                    "{}: {excused} of {} seeds were exempt from some checks ({verdict}; the \
+                     limit is {}%): {state}",
                     scenario.name(),
                     self.seeds,
                     f64::from(*limit) / 10_000.0,
@@ -176,18 +177,18 @@ fn last_words(
     let later: Vec<_> = later.iter().map(|scenario| scenario.name()).collect();
     let later = match later.is_empty() {
         true => String::new(),
-        false => format!("; not begun: {}", later.join(", ")),
+        false => format!("; not started: {}", later.join(", ")),
     };
     LastWords::are(move || {
         let results = lock(&results);
         let go_on = results.how_to_go_on(&format!("run {name} --seeds "));
-        // A bar of progress does not end its line.
-        format!("\n{name} is interrupted: {results}{go_on}{later}")
+        // Start a new line, because the progress bar does not end its line.
+        format!("\n{name} was interrupted: {results}{go_on}{later}")
     })
 }
 
 impl Campaign<'_> {
-    /// Prints the line for a seed that has failed.
+    /// Prints the cause and the replay command for a failed seed.
     pub(super) fn print_failure(
         &self,
         scenario: &dyn Scenario,
@@ -196,7 +197,7 @@ impl Campaign<'_> {
         shape: Shape,
         out: &mut impl Write,
     ) -> io::Result<()> {
-        // One line, whatever the cause looks like.
+        // Collapse the cause into one line.
         let cause = cause.split_whitespace().collect::<Vec<_>>().join(" ");
         writeln!(
             out,

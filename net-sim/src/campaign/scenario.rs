@@ -1,4 +1,4 @@
-//! What a scenario is, and what a run of one gives.
+//! The scenario trait, with the options and the outcome of a run.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -9,76 +9,86 @@ use crate::cluster::OperationId;
 use crate::faults::{FaultEvent, FaultSchedule};
 use crate::trace::Trace;
 
-/// A cluster, what happens to it, and what must hold: a function of the seed.
+/// A test that is determined by a seed, consisting of a cluster, a workload, faults and checks.
+///
+/// Use [`Simulated`](super::Simulated) to create a scenario from a
+/// [`Simulation`](crate::Simulation).
 pub trait Scenario: Sync {
-    /// What it is called on the command line.
+    /// Returns the name of the scenario on the command line.
     fn name(&self) -> &'static str;
 
-    /// What it shows, in one line.
+    /// Returns a one-line description of the scenario.
     fn description(&self) -> &'static str;
 
-    /// How many nodes it has.
+    /// Returns the default number of nodes and the supported range.
     fn nodes(&self) -> Nodes;
 
-    /// States that matter and are seldom reached. A campaign says which of them no seed has
+    /// Returns the coverage points of the scenario. A campaign reports those that no seed has
     /// reached.
     fn coverage_points(&self) -> &'static [&'static str];
 
-    /// States that excuse a run from some of its checks, each with how many runs of a million may reach it: a
-    /// campaign of a thousand seeds or more fails where more do. Default: none.
+    /// Returns the coverage points that exempt a run from some checks. The default is none.
+    ///
+    /// Each point has a limit on the share of runs that may reach it, in parts per million. A
+    /// campaign of at least 1,000 seeds fails if a limit is exceeded.
     fn excuses(&self) -> &'static [(&'static str, u32)] {
         &[]
     }
 
-    /// Whether [`Options::faults`] and [`Options::operations`] take the place of what is drawn, so that a
-    /// failure can be made smaller. Default: yes.
+    /// Returns whether [`Options::faults`] and [`Options::operations`] replace the generated faults
+    /// and operations, which shrinking requires. The default is `true`.
     fn accepts_faults(&self) -> bool {
         true
     }
 
-    /// Whether [`Options::full_stack`] means something: it runs whole nodes. Default: yes.
+    /// Returns whether the scenario runs full nodes and therefore supports [`Options::full_stack`].
+    /// The default is `true`.
     fn runs_full_nodes(&self) -> bool {
         true
     }
 
-    /// Runs `seed`. What is found wrong is in the outcome; a panic is a finding too.
+    /// Runs `seed`. A violation is reported in [`Outcome::failure`], and a panic also counts as a
+    /// failure.
     fn run(&self, seed: u64, options: &Options) -> Outcome;
 }
 
-/// How many nodes a scenario has.
+/// The numbers of nodes that a scenario supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Nodes {
-    /// Where nothing else is asked for.
+    /// The default number of nodes.
     pub default: u32,
-    /// The fewest with which it makes sense.
+    /// The minimum number of nodes.
     pub min: u32,
-    /// The most that it can take.
+    /// The maximum number of nodes.
     pub max: u32,
 }
 
-/// What may be chosen for a run besides its seed.
+/// The options of a run, in addition to its seed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Options {
-    /// The number of nodes; `None` for the scenario's own. Another number is another run.
+    /// The number of nodes, or `None` for the default of the scenario. A different number produces
+    /// a different run.
     pub nodes: Option<u32>,
-    /// The events of the trace that are kept as text. It changes nothing else.
+    /// The trace events to record as text. This does not affect the run.
     pub lines: Range<u64>,
-    /// The faults of the run, in place of those drawn from the seed. The ones that another run of the seed
-    /// has recorded make it the same run again.
+    /// The faults to inject instead of those generated from the seed. The recorded faults of an
+    /// earlier run of the same seed reproduce that run.
     pub faults: Option<FaultSchedule>,
-    /// The operations of clients that take place, and no others. The ones that another run of the seed has done make it the same run again.
+    /// The only client operations to enable. The operations of an earlier run of the same seed
+    /// reproduce that run.
     pub operations: Option<BTreeSet<OperationId>>,
-    /// A run that has not failed after so much simulated time need not go on: the caller waits for a failure that came earlier. Scenarios may ignore it.
+    /// The simulated time after which the run may stop, because the caller is looking for an
+    /// earlier failure. Scenarios may ignore the limit.
     pub limit: Option<Duration>,
-    /// Whole nodes have production's QUIC stack and stores.
+    /// Whether full nodes use the production QUIC stack and stores.
     pub full_stack: bool,
-    /// The rule that all members break.
+    /// The deliberate bug to enable on all members.
     #[cfg(feature = "testing")]
     pub mutant: Option<smalti_base::Mutant>,
 }
 
 impl Options {
-    /// The number of nodes: what was asked for, within what `nodes` allows.
+    /// Returns the requested or default number of nodes, clamped to the range of `nodes`.
     #[must_use]
     pub fn nodes(&self, nodes: Nodes) -> u32 {
         self.nodes
@@ -87,25 +97,25 @@ impl Options {
     }
 }
 
-/// What a run gives.
+/// The result of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Outcome {
-    /// All that happened.
+    /// The trace of all events.
     pub trace: Trace,
-    /// How much time passed in the simulation.
+    /// The simulated duration of the run.
     pub simulated: Duration,
-    /// What was drawn from the seed, one thing a line.
+    /// The parameters that were generated from the seed, one per line.
     pub generated: Vec<String>,
-    /// What was measured, one thing a line.
+    /// The measurements, one per line.
     pub measured: Vec<String>,
-    /// The faults that struck, but for those that belong to the scenario itself.
+    /// The injected faults, except for those that are a fixed part of the scenario.
     pub faults: Vec<FaultEvent>,
-    /// How much each of them [has touched](crate::Report::effects), where that is known.
+    /// The number of [effects](crate::Report::effects) of each fault, if known.
     pub effects: Vec<u64>,
-    /// The operations that its clients began, where they can be [left out](Options::operations).
+    /// The operations that clients started, if the scenario can [skip](Options::operations) them.
     pub operations: Vec<OperationId>,
-    /// How often each rare state was reached.
+    /// The counts of the coverage points.
     pub coverage: Coverage,
-    /// What was found wrong.
+    /// The cause of the failure, or `None` if the run passed.
     pub failure: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! What a failure was made smaller to, as a file.
+//! The file format for a shrunk failure.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,7 +11,7 @@ use super::{Options, Scenario, UsageError};
 use crate::cluster::OperationId;
 use crate::faults::FaultSchedule;
 
-/// All that a run is a function of.
+/// All inputs that determine a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Schedule {
     pub(super) scenario: String,
@@ -23,7 +23,7 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    /// Reads a file. It must be of the one scenario that is `selected`, and of `seed`.
+    /// Reads a file, which must belong to `seed` and to the single `selected` scenario.
     pub(super) fn load(
         file: &Path,
         selected: &[&dyn Scenario],
@@ -33,13 +33,13 @@ impl Schedule {
             file: file.to_owned(),
             cause,
         };
-        let bytes = fs::read(file).map_err(|error| misuse(format!("cannot be read: {error}")))?;
+        let bytes = fs::read(file).map_err(|error| misuse(format!("failed to read: {error}")))?;
         let schedule: Self = serde_json::from_slice(&bytes)
-            .map_err(|error| misuse(format!("is no schedule: {error}")))?;
+            .map_err(|error| misuse(format!("invalid schedule: {error}")))?;
         let is_of = |scenario: &&dyn Scenario| scenario.name() == schedule.scenario;
         if !selected.iter().all(is_of) || schedule.seed != seed {
             return Err(misuse(format!(
-                "is of {} with seed {}",
+                "belongs to {} with seed {}",
                 schedule.scenario, schedule.seed
             )));
         }
@@ -52,8 +52,8 @@ impl Schedule {
             cause,
         };
         let text = serde_json::to_string_pretty(self)
-            .map_err(|error| misuse(format!("cannot be made: {error}")))?;
-        fs::write(file, text + "\n").map_err(|error| misuse(format!("cannot be written: {error}")))
+            .map_err(|error| misuse(format!("failed to serialize: {error}")))?;
+        fs::write(file, text + "\n").map_err(|error| misuse(format!("failed to write: {error}")))
     }
 
     pub(super) fn put_into(self, options: &mut Options) {

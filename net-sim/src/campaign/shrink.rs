@@ -1,4 +1,5 @@
-//! `campaign shrink`: the fewest faults, and the fewest operations, with which a seed still fails.
+//! `campaign shrink`, which finds a minimal set of faults and operations with which a seed still
+//! fails.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -14,7 +15,7 @@ use crate::faults::FaultSchedule;
 use crate::reduced::Reduced;
 use crate::shrink::{Failed, Runner, kind_of, search};
 
-/// Makes the failure of one seed smaller. `false`, as it has failed.
+/// Shrinks the failure of one seed. Returns `false` on success, because the seed has failed.
 pub(super) fn shrink(
     arguments: &ShrinkArguments,
     selected: &[&dyn Scenario],
@@ -53,26 +54,27 @@ pub(super) fn shrink(
     Ok(Ok(false))
 }
 
-/// The least with which a seed was seen to fail.
+/// The smallest failing run that shrinking has found.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ShrunkRun {
-    /// The faults that are left, for [`Options::faults`].
+    /// The remaining faults, for [`Options::faults`].
     pub faults: FaultSchedule,
-    /// The operations that are left, for [`Options::operations`].
+    /// The remaining operations, for [`Options::operations`].
     pub operations: BTreeSet<OperationId>,
-    /// How the run fails with these.
+    /// The cause of the failure of the shrunk run.
     pub cause: String,
-    /// How many faults the seed had drawn.
+    /// The number of faults in the original run.
     pub faults_before: usize,
-    /// How many operations it had begun.
+    /// The number of operations in the original run.
     pub operations_before: usize,
-    /// How many runs the search took.
+    /// The number of runs that the search used.
     pub runs: u32,
 }
 
 impl ShrunkRun {
-    /// These operations and no others; all, where the first run has named none, as when a panic has taken its outcome along.
+    /// Returns the value for [`Options::operations`]. This is `None` if the original run reported
+    /// no operations, for example because a panic discarded its outcome.
     fn allowing(&self, operations: BTreeSet<OperationId>) -> Option<BTreeSet<OperationId>> {
         (self.operations_before > 0).then_some(operations)
     }
@@ -86,7 +88,7 @@ fn print(
 ) -> io::Result<()> {
     writeln!(
         out,
-        "{} seed {}: {} of {} faults and {} of {} operations are left after {} runs",
+        "{} seed {}: {} of {} faults and {} of {} operations remain after {} runs",
         scenario.name(),
         arguments.seed,
         smallest.faults.events.len(),
@@ -99,10 +101,13 @@ fn print(
     writeln!(out, "failed: {}", smallest.cause)
 }
 
-/// Looks for the fewest faults and operations with which `seed` fails in the same way, in `runs_max` runs at most.
+/// Searches for a minimal set of faults and operations with which `seed` fails in the same way,
+/// using at most `runs_max` runs.
 ///
 /// # Errors
-/// Where the seed passes, the scenario takes no other faults than its own, or the recorded faults do not bring the failure back.
+/// - [`UsageError::FixedFaults`] if the scenario does not accept a fault schedule.
+/// - [`UsageError::Passes`] if the seed does not fail.
+/// - [`UsageError::NotReproduced`] if the recorded faults do not reproduce the failure.
 pub fn shrink_failure(
     scenario: &dyn Scenario,
     seed: u64,
@@ -157,13 +162,13 @@ pub fn shrink_failure(
     })
 }
 
-/// Runs of a scenario, which are to fail in one way.
+/// Reruns a scenario and checks whether it fails with the same kind of error.
 struct Runs<'a> {
     scenario: &'a dyn Scenario,
     options: &'a Options,
     kind: String,
     runs_max: u32,
-    /// Counts the runs, and has the cause of the last one that failed.
+    /// The number of runs so far and the cause of the latest failure.
     found: ShrunkRun,
 }
 
@@ -202,8 +207,8 @@ mod tests {
     use crate::rng::Streams;
     use crate::time::SimTime;
 
-    /// Fails where a crash of `n1` comes before a pause of `n2`, and three of the operations take place. The faults
-    /// are drawn.
+    /// A scenario with generated faults that fails if `n1` crashes before `n2` is paused and three
+    /// specific operations are enabled.
     struct Pair {
         accepts_faults: bool,
     }
@@ -314,7 +319,7 @@ mod tests {
         );
         assert_eq!(code, 1, "{text}");
         assert_eq!(text.matches("fault: ").count(), 2, "{text}");
-        // It is of this seed and no other.
+        // The schedule is rejected for any other seed.
         let (code, text) = campaign(&PAIR, &format!("replay pair --seed 4 --schedule {path}"));
         assert_eq!((code, text.as_str()), (2, ""));
         std::fs::remove_file(file).unwrap();

@@ -1,10 +1,13 @@
-//! A scenario that is a [`Simulation`].
+//! An adapter from a [`Simulation`] to a scenario.
 
 use super::{Nodes, Options, Outcome, Scenario};
 use crate::time::SimTime;
 use crate::{Simulation, SimulationError};
 
-/// A simulation for each seed, as a [`Scenario`]: the same that [`check`](crate::check()) takes.
+/// A [`Scenario`] that builds a simulation for each seed, using the same kind of closure as
+/// [`check`](crate::check()).
+///
+/// See the [module](super) for an example.
 pub struct Simulated<F> {
     name: &'static str,
     description: &'static str,
@@ -18,7 +21,7 @@ impl<F> std::fmt::Debug for Simulated<F> {
 }
 
 impl<F: Fn(u64) -> Simulation + Sync> Simulated<F> {
-    /// The scenario `name`, which shows what `description` says in one line.
+    /// Creates a scenario with a name and a one-line description.
     pub const fn new(name: &'static str, description: &'static str, simulation: F) -> Self {
         Self {
             name,
@@ -65,7 +68,8 @@ impl<F: Fn(u64) -> Simulation + Sync> Scenario for Simulated<F> {
     }
 }
 
-/// Runs a simulation as `options` say, for scenarios that look at it themselves as well.
+/// Runs a simulation with `options`. Use this function in scenarios that perform additional checks
+/// after the run.
 #[must_use]
 pub fn run_simulation(simulation: Simulation, options: &Options) -> Outcome {
     let mut simulation = simulation.record_lines(options.lines.clone());

@@ -9,7 +9,7 @@ use crate::time::SimTime;
 use crate::trace::{EventKind, Trace};
 use crate::{Coverage, NodeIndex};
 
-/// Fails as the seed says, in one way or another.
+/// A scenario that fails or panics for certain seeds.
 struct Brittle;
 
 impl Scenario for Brittle {
@@ -60,7 +60,7 @@ impl Scenario for Brittle {
     }
 }
 
-/// Is never the same twice.
+/// A nondeterministic scenario.
 struct Fickle(AtomicU64);
 
 impl Scenario for Fickle {
@@ -119,7 +119,8 @@ fn a_run_that_is_interrupted_says_what_has_passed_and_failed_and_where_to_go_on(
         )
         .unwrap();
     });
-    let line = "cut-short is interrupted: 4 seeds passed, seed 4 failed; go on with run cut-short --seeds 7..100; not begun: brittle\n";
+    let line = "cut-short was interrupted: 4 seeds passed, seed 4 failed; resume with run cut-short \
+         --seeds 7..100; not started: brittle\n";
     assert!(told.ends_with(line), "{told}");
 }
 
@@ -170,7 +171,7 @@ fn failures_and_panics_fail_their_own_seeds_with_cause_and_replay_command() {
     );
 }
 
-/// A pipe whose reader goes away after the first line.
+/// A pipe whose reader closes it after the first line.
 #[derive(Default)]
 struct OneLineRead(Vec<u8>);
 
@@ -218,7 +219,7 @@ fn a_replay_prints_hash_events_time_and_what_else_is_asked_for() {
     ] {
         assert!(text.contains(part), "{text} lacks {part}");
     }
-    assert!(!text.contains("note") && !text.contains("drawn"), "{text}");
+    assert!(!text.contains("note") && !text.contains("generated"), "{text}");
 
     let (code, text) = campaign("replay brittle --seed 5 --dump=1..3 --faults");
     assert_eq!(code, 0);
@@ -226,7 +227,7 @@ fn a_replay_prints_hash_events_time_and_what_else_is_asked_for() {
         !text.contains("note 0") && text.contains("note 1"),
         "{text}"
     );
-    assert!(text.contains("drawn: nothing"), "{text}");
+    assert!(text.contains("generated: nothing"), "{text}");
     let (_, text) = campaign("replay brittle --seed 5 --dump");
     assert_eq!(text.matches("note").count(), 3);
 }
@@ -255,14 +256,14 @@ fn what_makes_no_sense_is_refused_with_exit_code_two() {
     let unknown = campaign.select("nothing", Shape::default()).err().unwrap();
     assert_eq!(
         unknown.to_string(),
-        "there is no scenario 'nothing'; the scenarios are brittle"
+        "unknown scenario 'nothing'; the scenarios are brittle"
     );
     let one = Shape {
         nodes: Some(1),
         ..Shape::default()
     };
     let few = campaign.select("all", one).err().unwrap();
-    assert_eq!(few.to_string(), "brittle takes 2 to 9 nodes, not 1");
+    assert_eq!(few.to_string(), "brittle requires 2 to 9 nodes, not 1");
 }
 
 #[test]
@@ -287,7 +288,7 @@ fn a_seed_that_fails_or_panics_the_same_way_twice_fails_the_check() {
     assert!(!text.contains("differs"), "{text}");
 }
 
-/// Makes an excuse in every tenth run; so many of a million may.
+/// A scenario that exempts every tenth run from its checks, with a configurable limit.
 struct Excused(&'static [(&'static str, u32)]);
 
 impl Scenario for Excused {
@@ -338,7 +339,7 @@ fn a_campaign_fails_where_too_many_runs_are_excused() {
     let (code, text) = run(few, "campaign run excused --seeds 0..1000");
     assert_eq!(code, 1, "{text}");
     assert!(text.contains("too often"), "{text}");
-    // With so few seeds it may be chance.
+    // With this few seeds, the excess may be due to chance.
     let (code, text) = run(few, "campaign run excused --seeds 0..900");
     assert_eq!(code, 0, "{text}");
 }

@@ -1,4 +1,4 @@
-//! Seeds on several threads.
+//! Runs seeds on multiple threads.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -9,17 +9,18 @@ use crate::runner::run_seeds;
 use crate::seeds::Seeds;
 use crate::stopwatch::Stopwatch;
 
-/// In which order seeds are begun.
+/// The order in which seeds are started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
-    /// From the smallest to the greatest.
+    /// From the lowest seed to the highest.
     Ascending,
-    /// Every second one first, then those in between: beside each other run others than ascending.
+    /// Every second seed first, and then the rest. Each seed then runs alongside different seeds
+    /// than in ascending order.
     Alternating,
 }
 
 impl Order {
-    /// Which of `count` seeds is begun at the place `index`.
+    /// Returns the offset of the seed that starts at position `index`, out of `count` seeds.
     const fn seed_at(self, index: u64, count: u64) -> u64 {
         let odd = count / 2;
         match self {
@@ -30,13 +31,13 @@ impl Order {
     }
 }
 
-/// A seed that has run.
+/// The result of running one seed.
 pub struct Finished<R> {
-    /// Which.
+    /// The seed.
     pub seed: u64,
-    /// What came of it.
+    /// The value that the run returned.
     pub result: R,
-    /// Time of one processor that it took.
+    /// The CPU time of the run.
     pub elapsed: Duration,
 }
 
@@ -46,8 +47,13 @@ impl<R> std::fmt::Debug for Finished<R> {
     }
 }
 
-/// Runs `work` for every seed, in `order`, on `jobs` threads that start now and end with it, and
-/// hands each result to `finished` on this thread as it comes. Where `finished` fails, the seeds not yet begun are left out.
+/// Runs `work` for every seed in `order`, on `jobs` threads or on one thread per core.
+///
+/// Each result is passed to `finished` on the calling thread as soon as it is available. The
+/// threads exit before this function returns.
+///
+/// # Errors
+/// Returns the first error of `finished`, and skips the seeds that have not started.
 pub fn for_each_seed<R: Send, E>(
     seeds: &Seeds,
     order: Order,
@@ -69,7 +75,7 @@ pub fn for_each_seed<R: Send, E>(
     run_seeds(ordered, jobs, timed, finished)
 }
 
-/// Runs one seed; where the scenario itself panics, that is its failure.
+/// Runs one seed. A panic in the scenario is reported as the failure of the run.
 pub fn run_seed(scenario: &dyn Scenario, seed: u64, options: &Options) -> Outcome {
     catch(|| scenario.run(seed, options)).unwrap_or_else(|cause| Outcome {
         failure: Some(cause),

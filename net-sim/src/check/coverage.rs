@@ -39,7 +39,7 @@ struct Expected {
     event: Milestone,
     feature: Milestone,
     name: &'static str,
-    /// How to cause the event.
+    /// Advice on how to cause the event.
     advice: &'static str,
 }
 
@@ -106,7 +106,8 @@ impl Milestones {
         }
     }
 
-    /// Returns the summary of the test `name`, or `None` if no feature with expected events was used.
+    /// Returns the summary of the test `name`, or `None` if no feature with expected events was
+    /// used.
     pub(super) fn summary(&self, name: &str, passed: u64) -> Option<String> {
         let (mut covered, mut missing) = (Vec::new(), String::new());
         for expected in EXPECTED
@@ -140,7 +141,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Holds a lock of its own, so that the leader is always a holder.
+    /// Holds a separate lock on each host, so that the leader is always a holder.
     async fn hold(network: Network, key: usize) -> AppResult {
         let config = LeaseConfig::default().with_time_to_live(2 * SECOND);
         let locks = Leases::<usize>::open_with_config(&network, "locks", config).await?;

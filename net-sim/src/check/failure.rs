@@ -1,4 +1,4 @@
-//! The report on a seed that fails.
+//! The failure report of a seed.
 
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use crate::reduced::{self, Reduced, smallest};
 use crate::stopwatch::Stopwatch;
 use crate::{Report, Simulation, SimulationError, timeline};
 
-/// How a test is run again.
+/// The package and test name, from which the replay command is built.
 pub(super) struct Test<'a> {
     pub(super) package: Option<&'a str>,
     pub(super) name: Option<&'a str>,
@@ -88,7 +88,7 @@ fn describe_failure(error: &SimulationError) -> String {
     )
 }
 
-/// A name for files of this test and seed.
+/// Returns the base name of the files for this test and seed.
 fn file_name(test: &str, seed: u64) -> String {
     let words = test.split(|letter: char| !letter.is_alphanumeric());
     let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
@@ -130,7 +130,8 @@ fn describe_shrunk(error: &SimulationError, left: &SimulationError, reduced: &Re
     text
 }
 
-/// Where files are written: beside what cargo builds, as far as that can be told.
+/// Returns the output directory, which is in cargo's target directory if that can be determined,
+/// and in the temporary directory otherwise.
 pub(super) fn folder() -> PathBuf {
     let program = std::env::current_exe().unwrap_or_default();
     let is_built_by_cargo = program.parent().is_some_and(|it| it.ends_with("deps"));

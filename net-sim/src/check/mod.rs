@@ -22,24 +22,31 @@ use crate::runner::{Totals, run_seeds};
 use crate::stopwatch::Stopwatch;
 use crate::{Cause, Report, Simulation, SimulationError};
 
-/// The filter of the log where `SMALTI_LOG` gives none.
+/// The log filter that is used if `SMALTI_LOG` is not set.
 const LOG: &str = "debug";
 
-/// Runs a simulation for each of the first `count` seeds, on all processors, and panics where one fails.
+/// Runs a simulation for each seed in `0..count`, on all cores, and panics if a run fails.
 ///
+/// `simulation` is called once for every run, on several threads, and must return the same
+/// simulation for the same seed. Create the state that hosts share inside this closure.
+///
+/// # Examples
 /// ```
 /// use smalti_sim::{Simulation, check};
 ///
-/// // Within a function with `#[test]`.
+/// // Call this in a `#[test]` function.
 /// check(8, |seed| {
 ///     Simulation::new(seed)
 ///         .host("alice", |network| async move {
-///             network.discovery().catalog_watch().wait_for(|catalog| catalog.peers_count() == 1).await?;
+///             let mut catalog = network.discovery().catalog_watch();
+///             catalog.wait_for(|catalog| catalog.peers_count() == 1).await?;
 ///             Ok(())
 ///         })
 ///         .service("bob", |_network| std::future::pending())
 /// });
 /// ```
+///
+/// # Output
 ///
 /// The panic message contains the lowest failing seed and the command that replays it. The run is
 /// shrunk for up to 20 s to the faults, hosts and [operations](crate::operation_enabled) that the
@@ -50,22 +57,23 @@ const LOG: &str = "debug";
 /// captured. For each feature that the application used, the summary names the important events
 /// that no seed caused, such as a failover, a snapshot restore or a lease expiry.
 ///
-/// | variable of the environment | what is run |
+/// A long test prints its progress every 10 s. On Unix, `SIGINT` (Ctrl-C) and `SIGTERM` also print
+/// the progress and the seeds that remain. After the first call to `check`, these signals terminate
+/// the process, even if the process had ignored them or has other handlers for them.
+///
+/// # Environment variables
+///
+/// | Variable | Effect |
 /// | --- | --- |
-/// | `SMALTI_SEED=17` | this seed alone, with a log, each line of which has the simulated time and the host; `SMALTI_LOG=smalti=info` says what is in it |
-/// | `SMALTI_REPLAY=FILE` | what is left of a failure, with a log as well |
-/// | `SMALTI_SEEDS=0..5000` | these seeds; a single number is how many |
-/// | `SMALTI_FOR=10m` | as many seeds as there is time for, in `s`, `m` or `h` |
-/// | `SMALTI_SHRINK=5m` | the usual seeds, with this time limit for shrinking |
-///
-/// A long test says every 10 s how far it has come. On Unix it says so as well when `SIGINT` (Ctrl-C) or `SIGTERM` comes, with the seeds to go on from. From the first
-/// call on these signals end the process, also where it has ignored them or something else in it listens for them.
-///
-/// `simulation` is called once for every run, on several threads, and must return the same
-/// simulation for the same seed. Create the state that hosts share inside this closure.
+/// | `SMALTI_SEED=17` | Runs only this seed, and logs with the simulated time and the host |
+/// | `SMALTI_REPLAY=FILE` | Replays a shrunk failure, with the same log |
+/// | `SMALTI_LOG=smalti=info` | Sets the filter of that log (default `debug`) |
+/// | `SMALTI_SEEDS=0..5000` | Runs these seeds; a single number is a count |
+/// | `SMALTI_FOR=10m` | Runs seeds for this long, in `s`, `m` or `h` |
+/// | `SMALTI_SHRINK=5m` | Sets the time limit for shrinking |
 ///
 /// # Panics
-/// Where a run fails, and where a variable makes no sense.
+/// Panics if a run fails or an environment variable has an invalid value.
 #[track_caller]
 pub fn check(count: u64, simulation: impl Fn(u64) -> Simulation + Sync) {
     let plan = Plan::read(count, |name| std::env::var(name).ok());
@@ -144,7 +152,7 @@ impl Summary {
         for state in self.totals.coverage.unreached() {
             let passed = self.passed;
             tell(&format!(
-                "{name}: none of {passed} seeds has reached: {state}"
+                "{name}: none of {passed} seeds reached the coverage point: {state}"
             ));
         }
     }
@@ -228,7 +236,7 @@ fn last_words(
         let option = time.unwrap_or_default() + "SMALTI_SEEDS=";
         let progress = lock(&progress);
         let go_on = progress.results.how_to_go_on(&option);
-        format!("{name} is interrupted: {progress}{go_on}")
+        format!("{name} was interrupted: {progress}{go_on}")
     })
 }
 
@@ -237,8 +245,8 @@ mod tests {
     use super::*;
     use crate::operation_enabled;
 
-    /// A run that fails from the fourth seed on, for want of others.
-    #[expect(clippy::disallowed_methods, reason = "an application may do so")]
+    /// Returns a simulation that fails from seed 3 on, because a partition hides a peer.
+    #[expect(clippy::disallowed_methods, reason = "applications may use tokio's timers")]
     fn fails_late(seed: u64) -> Simulation {
         Simulation::new(seed)
             .host("alice", |network| async move {
@@ -364,7 +372,7 @@ mod tests {
             });
         });
         let line =
-            "where_to_go_on is interrupted: 5 seeds passed; go on with SMALTI_SEEDS=5..100000\n";
+            "resume_hint was interrupted: 5 seeds passed; resume with SMALTI_SEEDS=5..100000\n";
         assert!(told.ends_with(line), "{told}");
     }
 

@@ -1,4 +1,4 @@
-//! Which seeds `check` runs, as the environment says.
+//! Reads the settings of `check` from environment variables.
 
 use std::ops::Range;
 use std::path::Path;
@@ -8,15 +8,16 @@ use super::LOG;
 use crate::reduced::Reduced;
 use crate::seeds::parse_range;
 
-/// Which seeds are run.
+/// The seeds to run and the settings for running them.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Plan {
     pub(super) seeds: Range<u64>,
-    /// No run begins after so long.
+    /// The real time after which no further run starts.
     pub(super) limit: Option<Duration>,
-    /// One seed is to be looked at: its log is shown. Else the first seed is run twice.
+    /// The log filter, which is set when a single seed is replayed. If it is `None`, the first seed
+    /// runs twice.
     pub(super) log: Option<String>,
-    /// The seed is run with this alone.
+    /// The shrunk run to replay.
     pub(super) reduced: Option<Reduced>,
     /// The time limit for shrinking a failure.
     pub(super) shrinking: Duration,
@@ -61,7 +62,7 @@ impl Plan {
             let reduced = Reduced::load(Path::new(&file));
             let reduced = reduced.map_err(|error| {
                 format!(
-                    "SMALTI_REPLAY names no run that was written by a test that failed: {error}"
+                    "SMALTI_REPLAY is not a replay file from a failed test: {error}"
                 )
             })?;
             return Ok(Self {
@@ -77,7 +78,7 @@ impl Plan {
                 .parse()
                 .ok()
                 .filter(|seed| *seed < u64::MAX)
-                .ok_or_else(|| format!("SMALTI_SEED={text} is no seed: write a number like 17"))?;
+                .ok_or_else(|| format!("SMALTI_SEED={text} is not a valid seed; use a number like 17"))?;
             return Ok(Self {
                 seeds: seed..seed + 1,
                 limit: None,

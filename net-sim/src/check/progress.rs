@@ -1,4 +1,4 @@
-//! How far the seeds of a test have come.
+//! The progress of the seeds of a test.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,7 +11,8 @@ use crate::cluster::Pulse;
 use crate::interrupt::Results;
 use crate::stopwatch::Stopwatch;
 
-/// How often progress is told. A run that takes longer is named.
+/// The interval between progress reports. A report also lists the runs that have taken longer than
+/// this.
 pub(super) const EVERY: Duration = Duration::from_secs(10);
 
 pub(super) struct Progress {
@@ -19,7 +20,7 @@ pub(super) struct Progress {
     running: BTreeMap<u64, Watched>,
 }
 
-/// A run that is watched while it goes on.
+/// A run in progress.
 struct Watched {
     since: Stopwatch,
     pulse: Arc<Pulse>,
@@ -55,12 +56,12 @@ impl fmt::Display for Progress {
         for (seed, run) in &self.running {
             let elapsed = run.since.elapsed();
             if elapsed > EVERY {
-                write!(f, ", seed {seed} runs for {} s", elapsed.as_secs())?;
+                write!(f, ", seed {seed} has been running for {} s", elapsed.as_secs())?;
                 if let Some((host, simulated)) = run.pulse.read()
                     && let Some(host) = run.hosts.get(host.0 as usize)
                 {
                     let simulated = simulated.as_secs_f64();
-                    write!(f, " and is at {simulated:.3} s, where {host} runs")?;
+                    write!(f, " (simulated time {simulated:.3} s, host {host})")?;
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! Whether the members of each group hold the same after the same entries.
+//! Checks that the members of a group have the same state after applying the same entries.
 
 use std::collections::BTreeMap;
 
@@ -7,23 +7,25 @@ use smalti_core::observer::ReplicaState;
 
 use crate::NodeIndex;
 
-/// So many states are kept in mind. Members that are further behind are not compared.
+/// The number of state digests that are retained. Members that lag further behind are not compared.
 const KEPT: usize = 4_096;
 
-/// A state: of which group and generation, after which entry, and of which version of the application.
+/// Identifies a state by group, generation, log index and application version.
 type Place = (GroupId, Digest, u64, Digest);
 
-/// What members hold, and who was the first to.
+/// Compares the state digests that group members report.
+///
+/// The check stores each digest with the first host that reported it.
 #[derive(Default)]
 pub(super) struct Agreement {
     held: BTreeMap<Place, (Digest, NodeIndex)>,
-    /// The last places, in the order in which they were first come to.
+    /// The keys of `held` in insertion order, for eviction.
     order: std::collections::VecDeque<Place>,
-    /// The first that were found to differ.
+    /// The first divergence that was found.
     pub(super) difference: Option<Difference>,
 }
 
-/// Two members that hold something else after the same entry.
+/// Two members whose states differ after the same entry.
 pub(super) struct Difference {
     pub(super) hosts: [NodeIndex; 2],
     pub(super) entry: u64,

@@ -1,4 +1,4 @@
-//! A timer of a host that can be set again.
+//! A resettable timer that works on both kinds of executor.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -9,7 +9,8 @@ use tokio::time::Sleep;
 use super::timers::Timer;
 use crate::time::SimTime;
 
-/// A time by the clock of a host's executor. Only differences count: where it begins is the real clock's, which shows nowhere.
+/// An instant on the clock of a host's executor. Only differences are meaningful, because the
+/// origin comes from the real clock.
 #[expect(
     clippy::disallowed_types,
     reason = "the executor's clock is the simulated one"
@@ -18,7 +19,7 @@ pub(super) type Reading = tokio::time::Instant;
 
 #[derive(Default)]
 pub(super) struct Alarm {
-    /// Of the host on which it was polled first.
+    /// The underlying timer, which belongs to the host that first polled the alarm.
     timer: Option<Kind>,
     set_for: SimTime,
 }
@@ -29,7 +30,8 @@ enum Kind {
 }
 
 impl Alarm {
-    /// Completes at `at`, or wakes the caller then. It was set for another time before, or for the same.
+    /// Returns `Ready` if `at` has been reached, and otherwise wakes the caller at `at`. This
+    /// replaces any previous deadline.
     #[expect(
         clippy::disallowed_methods,
         reason = "the executor of a host has the simulated clock"
@@ -63,7 +65,8 @@ impl Alarm {
         }
     }
 
-    /// Wakes the waiting task at `at`, where that is sooner than it is set for. Any host may call this.
+    /// Moves the deadline to `at` if that is earlier than the current deadline. Any host may call
+    /// this method.
     pub(super) fn hasten(&mut self, at: SimTime) {
         let Some(timer) = self.timer.as_mut().filter(|_| at < self.set_for) else {
             return;

@@ -1,4 +1,4 @@
-//! What a script may do to the run.
+//! The interface through which a script controls a run.
 
 use std::future::{Future, poll_fn};
 use std::task::Poll;
@@ -10,11 +10,31 @@ use crate::faults::{Fault, LinkFaults};
 use crate::time::SimTime;
 use crate::trace::{EventKind, digest};
 
-/// In the hands of a script: time passes, and faults strike when it says so. What it does happens at the
-/// beginning of a step of the simulation, before any host runs.
+/// The handle with which a [script](super::Simulation::script) waits and injects faults.
 ///
-/// Hosts are given by name, one or several: `"a"`, `["a", "b"]`. A name that no host has is a panic, which
-/// fails the run.
+/// Faults take effect at the start of a simulation step, before any host runs. Most methods accept
+/// one host name or several, such as `"a"` or `["a", "b"]`.
+///
+/// # Panics
+/// A method panics, which fails the run, if it is passed an unknown host name.
+///
+/// # Examples
+/// ```
+/// use std::time::Duration;
+///
+/// use smalti_sim::Simulation;
+///
+/// let simulation = Simulation::new(7)
+///     .service("a", |_network| std::future::pending())
+///     .service("b", |_network| std::future::pending())
+///     .script(|control| async move {
+///         control.sleep(Duration::from_secs(1)).await;
+///         control.crash("b");
+///         control.sleep(Duration::from_secs(1)).await;
+///         assert!(!control.is_up("b"));
+///     });
+/// simulation.run().unwrap();
+/// ```
 #[derive(Clone)]
 pub struct Control(pub(super) Run);
 
@@ -24,9 +44,9 @@ impl std::fmt::Debug for Control {
     }
 }
 
-/// The names of one or several hosts.
+/// One host name or a list of host names.
 pub trait HostNames {
-    /// The names, one by one.
+    /// Converts the value into a list of names.
     fn into_names(self) -> Vec<String>;
 }
 
@@ -61,16 +81,19 @@ impl<T: Into<String>> HostNames for Vec<T> {
 }
 
 impl Control {
-    /// How much time has passed since the run began.
+    /// Returns the simulated time since the start of the run.
     #[must_use]
     pub fn elapsed(&self) -> Duration {
         self.0.lock().now.since(SimTime::ZERO)
     }
 
-    /// Completes once `duration` has passed.
+    /// Waits until `duration` of simulated time has passed since this call.
+    ///
+    /// The future completes at the start of the next step after the deadline, and is cancel safe.
+    /// See [`Control`] for an example.
     pub fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + use<> {
         let (run, until) = (self.0.clone(), self.0.lock().now + duration);
-        // The script is asked at every step.
+        // No waker is required, because the script is polled in every step.
         poll_fn(move |_| {
             if run.lock().now >= until {
                 Poll::Ready(())
@@ -80,7 +103,16 @@ impl Control {
         })
     }
 
-    /// Completes once `holds` does, which is asked at every step.
+    /// Waits until `holds` returns `true`. The condition is evaluated in every step, and the future
+    /// is cancel safe.
+    ///
+    /// # Examples
+    /// ```
+    /// # async fn example(control: smalti_sim::Control) {
+    /// control.wait_until(|| control.has_finished("writer")).await;
+    /// control.crash("writer");
+    /// # }
+    /// ```
     pub fn wait_until(&self, mut holds: impl FnMut() -> bool) -> impl Future<Output = ()> {
         poll_fn(move |_| {
             if holds() {
@@ -91,8 +123,15 @@ impl Control {
         })
     }
 
-    /// Completes once `holds` does, which must be so within this time: for what has to come right again once all faults are over.
+    /// Waits until `holds` returns `true`, and fails the run if that takes longer than `within`.
     ///
+    /// Use this method to check liveness after all faults have been repaired. The future is cancel
+    /// safe.
+    ///
+    /// # Panics
+    /// Panics if the time limit expires. The panic message includes `what`.
+    ///
+    /// # Examples
     /// ```
     /// # use std::time::Duration;
     /// # use smalti_sim::Simulation;
@@ -103,9 +142,6 @@ impl Control {
     ///     control.eventually(Duration::from_secs(30), "host a ends", ends).await;
     /// });
     /// ```
-    ///
-    /// # Panics
-    /// Where the time is over, which fails the run with the words of `what`.
     pub fn eventually(
         &self,
         within: Duration,
@@ -119,97 +155,152 @@ impl Control {
                 return Poll::Ready(());
             }
             let now = run.lock().now;
-            assert!(now < until, "not within {within:?}: {what}");
+            assert!(now < until, "timeout after {within:?}: {what}");
             Poll::Pending
         })
     }
 
-    /// The hosts on both sides do not reach each other any more.
+    /// Drops all packets between the hosts in `left` and the hosts in `right`, until the partition
+    /// is repaired.
+    ///
+    /// Packets that are already in flight still arrive.
+    ///
+    /// # Examples
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(control: smalti_sim::Control) {
+    /// control.partition("a", ["b", "c"]);
+    /// control.sleep(Duration::from_secs(30)).await;
+    /// control.repair("a", ["b", "c"]);
+    /// # }
+    /// ```
     pub fn partition(&self, left: impl HostNames, right: impl HostNames) {
         self.ask(Fault::Partition(self.nodes(left), self.nodes(right)));
     }
 
-    /// Packets from the first to the second do not arrive any more; the other way they do.
+    /// Drops all packets from the hosts in `from` to the hosts in `to`. The opposite direction is
+    /// unaffected.
     pub fn partition_oneway(&self, from: impl HostNames, to: impl HostNames) {
         self.ask(Fault::PartitionOneWay(self.nodes(from), self.nodes(to)));
     }
 
-    /// The hosts on both sides reach each other again.
+    /// Repairs all partitions between the hosts in `left` and the hosts in `right`.
     pub fn repair(&self, left: impl HostNames, right: impl HostNames) {
         self.ask(Fault::Repair(self.nodes(left), self.nodes(right)));
     }
 
-    /// Packets from the first to the second arrive again.
+    /// Repairs all partitions in the direction from the hosts in `from` to the hosts in `to`.
     pub fn repair_oneway(&self, from: impl HostNames, to: impl HostNames) {
         self.ask(Fault::RepairOneWay(self.nodes(from), self.nodes(to)));
     }
 
-    /// All hosts reach each other again.
+    /// Repairs all partitions.
     pub fn repair_all(&self) {
         self.ask(Fault::RepairAll);
     }
 
-    /// The hosts lose all that is not on their disks, and nobody is told.
+    /// Crashes the hosts, as in a power loss.
+    ///
+    /// The hosts lose their memory and may lose any data that they have not synced to disk. Their
+    /// peers are not notified.
+    ///
+    /// # Examples
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(control: smalti_sim::Control) {
+    /// control.crash("a");
+    /// control.sleep(Duration::from_secs(5)).await;
+    /// control.restart("a");
+    /// # }
+    /// ```
     pub fn crash(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
             .for_each(|node| self.ask(Fault::Crash(node)));
     }
 
-    /// The crashed hosts start again, and their applications from the beginning.
+    /// Restarts crashed hosts and runs their applications from the beginning. Hosts that are up are
+    /// unaffected.
     pub fn restart(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
             .for_each(|node| self.ask(Fault::Restart(node)));
     }
 
-    /// The hosts stand still; their clocks run on.
+    /// Pauses all tasks of the hosts, as in a long garbage collection or a suspended virtual
+    /// machine.
     ///
-    /// What stands still is the node and its application's main task. A task that the application has
-    /// spawned by itself goes on until it waits for the node.
+    /// The clocks of the hosts keep running, so the tasks observe a jump in time when they
+    /// [resume](Self::resume).
+    ///
+    /// # Examples
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(control: smalti_sim::Control) {
+    /// control.pause("a");
+    /// control.sleep(Duration::from_secs(20)).await;
+    /// control.resume("a");
+    /// # }
+    /// ```
     pub fn pause(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
             .for_each(|node| self.ask(Fault::Pause(node)));
     }
 
-    /// The paused hosts go on.
+    /// Resumes paused hosts.
     pub fn resume(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
             .for_each(|node| self.ask(Fault::Resume(node)));
     }
 
-    /// The hosts are slow from now on, as on a machine that is overloaded: each time that one of their tasks runs, it takes `cost`, and the others wait
-    /// for their turn. Zero ends it. A host stays slow when it is started again.
+    /// Slows the hosts down, as on an overloaded machine. A `cost` of zero restores the normal
+    /// speed.
     ///
-    /// The tasks are those that a [pause](Self::pause) holds up. A message between two nodes passes through several of them at each end.
+    /// Each poll of a task takes `cost`, and the other tasks of the host wait for their turn. This
+    /// applies to the tasks of the node and to the main task of the application. A message between
+    /// two nodes passes through several tasks at each end. A host remains slow after a restart.
     pub fn slow_node(&self, hosts: impl HostNames, cost: Duration) {
         self.nodes(hosts)
             .into_iter()
             .for_each(|node| self.ask(Fault::SlowNode(node, cost)));
     }
 
-    /// The clocks of the hosts run fast by parts per million from now on, or slow where negative.
+    /// Makes the clocks of the hosts run fast by `ppm` parts per million, or slow if `ppm` is
+    /// negative.
     pub fn drift(&self, hosts: impl HostNames, ppm: i32) {
         self.nodes(hosts)
             .into_iter()
             .for_each(|node| self.ask(Fault::Drift(node, ppm)));
     }
 
-    /// The wall clocks of the hosts are set forward by microseconds, or back where negative.
+    /// Moves the wall clocks of the hosts forward by `micros` microseconds, or backward if `micros`
+    /// is negative.
     pub fn jump(&self, hosts: impl HostNames, micros: i64) {
         self.nodes(hosts)
             .into_iter()
             .for_each(|node| self.ask(Fault::Jump(node, micros)));
     }
 
-    /// The network treats all packets so from now on.
+    /// Sets the latency and packet faults of all paths, except for those set with
+    /// [`path`](Self::path).
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti_sim::faults::LinkFaults;
+    ///
+    /// # fn example(control: smalti_sim::Control) {
+    /// // Lose 5% of all packets.
+    /// control.links(LinkFaults::default().with_loss_ppm(50_000));
+    /// # }
+    /// ```
     pub fn links(&self, links: LinkFaults) {
         self.ask(Fault::Links(links));
     }
 
-    /// The network treats packets from the first to the second so from now on.
+    /// Sets the latency and packet faults of the paths from the hosts in `from` to the hosts in
+    /// `to`.
     pub fn path(&self, from: impl HostNames, to: impl HostNames, links: LinkFaults) {
         let to = self.nodes(to);
         for from in self.nodes(from) {
@@ -218,105 +309,115 @@ impl Control {
         }
     }
 
-    /// The next time that the disks of the hosts are to make something durable, they fail.
+    /// Makes the next disk sync of each host fail.
     pub fn fail_sync(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
             .for_each(|node| self.ask(Fault::FailSync(node)));
     }
 
-    /// The next time that something is written to the disks of the hosts, they fail.
+    /// Makes the next disk write of each host fail.
     pub fn fail_write(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
             .for_each(|node| self.ask(Fault::FailWrite(node)));
     }
 
-    /// The next time that something is read from the disks of the hosts, they fail.
+    /// Makes the next disk read of each host fail.
     pub fn fail_read(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
             .for_each(|node| self.ask(Fault::FailRead(node)));
     }
 
-    /// So many bits of each file on the disks of the hosts change, wherever: a medium rots. A node notices it when it is started the next time, where the
-    /// bits are of something that it has written.
+    /// Flips `bits` random bits in each file on the disks of the hosts, which simulates bit rot.
+    ///
+    /// If the bits belong to data that a node has written, the node detects the corruption on its
+    /// next start.
     pub fn corrupt(&self, hosts: impl HostNames, bits: u32) {
         self.nodes(hosts)
             .into_iter()
             .for_each(|node| self.ask(Fault::Corrupt(node, bits)));
     }
 
-    /// The disks of the hosts take so many times as long from now on; 1 is their own pace.
+    /// Multiplies the disk latency of the hosts by `times`. A factor of 1 restores the normal
+    /// speed.
     pub fn slow_disk(&self, hosts: impl HostNames, times: u32) {
         self.nodes(hosts)
             .into_iter()
             .for_each(|node| self.ask(Fault::SlowDisk(node, times)));
     }
 
-    /// The disks of the hosts are full.
+    /// Makes the disks of the hosts full, so that no file can grow.
     pub fn fill_disk(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
             .for_each(|node| self.ask(Fault::FillDisk(node)));
     }
 
-    /// There is space on the disks of the hosts again.
+    /// Frees the space on disks that were filled with [`fill_disk`](Self::fill_disk).
     pub fn free_disk(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
             .for_each(|node| self.ask(Fault::FreeDisk(node)));
     }
 
-    /// The routers of these hosts forget what went out, and give other ports from now on, as after a restart.
+    /// Clears the port mappings in the NATs of the hosts, as after a router restart. New mappings
+    /// use different ports.
     pub fn forget_mappings(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
             .for_each(|node| self.ask(Fault::ForgetMappings(node)));
     }
 
-    /// The hosts are in other networks from now on, as a laptop that is carried home: each has another address, and what is sent to the one before is lost.
-    /// Connections that its node has dialled go on; others dial it anew at the new address.
+    /// Moves the hosts to other networks, like a laptop that is carried home.
+    ///
+    /// Each host gets a new address, and packets to the old address are lost. Connections that its
+    /// node has dialled survive. Other nodes dial the new address.
     pub fn relocate(&self, hosts: impl HostNames) {
         self.nodes(hosts)
             .into_iter()
             .for_each(|node| self.ask(Fault::Relocate(node)));
     }
 
-    /// Lets nodes that resolve the host name `name` find `host` from now on. Until then a name is that of the host that is
-    /// called so.
+    /// Makes the DNS name `name` resolve to `host`. By default, a name resolves to the host with
+    /// that name.
     pub fn point_dns(&self, name: &str, host: &str) {
         let node = self.node(host);
         self.0.lock().names.insert(name.to_owned(), node);
     }
 
-    /// Lets any fault strike.
+    /// Injects an arbitrary fault.
     pub fn inject(&self, fault: Fault) {
         self.ask(fault);
     }
 
-    /// Whether the host is up: it was started, and has not crashed since.
+    /// Returns whether the host has started and has not crashed since.
     #[must_use]
     pub fn is_up(&self, host: &str) -> bool {
         let node = self.node(host);
         !self.0.lock().host(node).fenced
     }
 
-    /// Whether the application of the host has ended, in its present life.
+    /// Returns whether the application of the host has returned in the current boot.
     #[must_use]
     pub fn has_finished(&self, host: &str) -> bool {
         let node = self.node(host);
         self.0.lock().host(node).finished
     }
 
-    /// How often the disk of the host has failed in the host's present life, or been too full.
+    /// Returns the number of disk operations of the host that failed in the current boot, including
+    /// failures caused by a full disk.
     #[must_use]
     pub fn disk_failures(&self, host: &str) -> u64 {
         let node = self.node(host);
         self.0.lock().host(node).disk.disk().failures()
     }
 
-    /// How often that was while the host's groups stored something. Other files are written as well, and lost without harm.
+    /// Returns the number of [disk failures](Self::disk_failures) that occurred while the groups of
+    /// the host were storing data.
+    ///
+    /// This excludes failures in other files, which can be lost without harm.
     #[must_use]
     pub fn store_failures(&self, host: &str) -> u64 {
         let node = self.node(host);
@@ -325,21 +426,24 @@ impl Control {
         failed.copied().unwrap_or_default()
     }
 
-    /// How many writes of the host were lost with its crashes, over all of its lives: none that it was told to be durable.
+    /// Returns the number of writes that the host has lost in all of its crashes. A write that was
+    /// acknowledged as durable is never lost.
     #[must_use]
     pub fn lost_writes(&self, host: &str) -> u64 {
         let node = self.node(host);
         self.0.lock().host(node).disk.lost_writes()
     }
 
-    /// How many bytes the host has sent in packets, over all of its lives. Lost packets count; the headers of UDP and IP do not.
+    /// Returns the number of bytes that the host has sent in all of its boots.
+    ///
+    /// The count includes lost packets and excludes UDP and IP headers.
     #[must_use]
     pub fn bytes_sent(&self, host: &str) -> u64 {
         let node = self.node(host);
         self.0.lock().host(node).bytes_sent
     }
 
-    /// Writes `text` into the trace.
+    /// Writes `text` to the trace.
     pub fn note(&self, text: &str) {
         let mut state = self.0.lock();
         let now = state.now;

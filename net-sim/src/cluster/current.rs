@@ -1,4 +1,5 @@
-//! The run that is under way on a thread, for what has no other way to know: the log, and rustls' randomness.
+//! Thread-local access to the current run, for code that cannot be passed a handle, such as the log
+//! and the random source of rustls.
 
 use std::cell::RefCell;
 
@@ -17,9 +18,9 @@ thread_local! {
     static CURRENT: RefCell<Option<Run>> = const { RefCell::new(None) };
 }
 
-/// Says which run is under way on this thread, for as long as it exists.
+/// A guard that marks a run as the current run of this thread.
 pub(crate) struct CurrentRun {
-    /// What was under way before: a run within a run.
+    /// The previous run, which is restored on drop because runs can be nested.
     outer: Option<Run>,
     decided: Option<Decide>,
     observer: Option<Observer>,
@@ -35,7 +36,7 @@ impl CurrentRun {
         }
     }
 
-    /// The run that is under way on this thread.
+    /// Returns the current run of this thread.
     pub(crate) fn get() -> Option<Run> {
         CURRENT.with_borrow(Clone::clone)
     }
@@ -50,7 +51,8 @@ impl Drop for CurrentRun {
     }
 }
 
-/// The present of the run that is under way on this thread, and the host that is running; at its beginning, and on none, outside of all runs.
+/// Returns the simulated time and the running host. Outside a run, this returns time zero and no
+/// host.
 pub(crate) fn here() -> (SimTime, Option<NodeIndex>) {
     let Some(run) = CurrentRun::get() else {
         return (SimTime::ZERO, None);
@@ -59,18 +61,19 @@ pub(crate) fn here() -> (SimTime, Option<NodeIndex>) {
     (state.time_here(), state.host_here())
 }
 
-/// The present of the run that is under way on this thread.
+/// Returns the simulated time of the current run.
 pub(super) fn now() -> SimTime {
     Present::get().unwrap_or_else(|| here().0)
 }
 
 impl RunState {
-    /// The host on whose executor this is called. None in the script, and in destructors of a crashed host.
+    /// Returns the host on whose executor this is called. Returns `None` in the script and in the
+    /// destructors of a crashed host.
     pub(super) fn host_here(&self) -> Option<NodeIndex> {
         self.host_on(tokio::runtime::Handle::try_current().ok()?.id())
     }
 
-    /// The host that has this executor.
+    /// Returns the host that owns `executor`.
     pub(super) fn host_on(&self, executor: tokio::runtime::Id) -> Option<NodeIndex> {
         let mut hosts = self.hosts.iter();
         let place = hosts.position(|host| host.executor == Some(executor))?;

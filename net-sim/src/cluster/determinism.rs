@@ -1,4 +1,4 @@
-//! Detects and explains runs that the seed does not determine.
+//! Detects and explains nondeterministic runs.
 
 use std::borrow::Borrow;
 use std::fmt;

@@ -1,30 +1,32 @@
-//! What the faults of a run have done: one that strikes after the work, or where nobody is, tests nothing.
+//! Counts the effects of each fault. A fault tests nothing if it is injected after the workload or
+//! hits an idle component.
 
 use std::collections::BTreeMap;
 
 use crate::NodeIndex;
 use crate::faults::{Fault, FaultLayer};
 
-/// Where a fault is at work until another takes its place.
+/// The component that a fault affects until another fault replaces it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum At {
     /// All packets.
     Links,
     /// Packets from one node to another.
     Path(NodeIndex, NodeIndex),
-    /// The same, which are lost.
+    /// Packets from one node to another that a partition drops.
     Cut(NodeIndex, NodeIndex),
-    /// What is done on a node's disk, and fails.
+    /// Failed operations on the disk of a node.
     Disk(NodeIndex),
-    /// The same, and takes longer.
+    /// Delayed operations on the disk of a node.
     SlowDisk(NodeIndex),
-    /// The tasks of a node.
+    /// The tasks of a paused node.
     Pause(NodeIndex),
-    /// The same, which take time.
+    /// The tasks of a slow node.
     SlowNode(NodeIndex),
 }
 
-/// How much each fault has touched, in the order in which they struck.
+/// The number of packets, disk calls or tasks that each fault has affected, in the order of
+/// injection.
 #[derive(Default)]
 pub(super) struct Effects {
     touched: Vec<u64>,
@@ -32,7 +34,7 @@ pub(super) struct Effects {
 }
 
 impl Effects {
-    /// A fault strikes. `is_up`: so does its node run, if it is one of a node.
+    /// Registers an injected fault. `is_up` is whether the fault targets a node that is running.
     pub(super) fn begin(&mut self, fault: &Fault, is_up: bool) {
         let number = self.touched.len();
         self.touched.push(0);
@@ -54,7 +56,7 @@ impl Effects {
             Fault::SlowDisk(node, _) => works(At::SlowDisk(*node)),
             Fault::Pause(node) => works(At::Pause(*node)),
             Fault::SlowNode(node, _) => works(At::SlowNode(*node)),
-            // The node is another from then on.
+            // These faults have one immediate effect if the node is running.
             Fault::Crash(_)
             | Fault::CrashAfter(..)
             | Fault::Drift(..)
@@ -79,7 +81,7 @@ impl Effects {
         }
     }
 
-    /// A packet was lost, doubled or changed.
+    /// Counts a packet that was lost, duplicated or corrupted.
     pub(super) fn packet(&mut self, from: NodeIndex, to: NodeIndex, network: &FaultLayer) {
         let path = At::Path(from, to);
         let at = if network.is_partitioned(from, to) {
@@ -92,22 +94,22 @@ impl Effects {
         self.touch(at, 1);
     }
 
-    /// So many things have failed on a disk.
+    /// Counts `times` failed disk operations.
     pub(super) fn disk_failed(&mut self, node: NodeIndex, times: u64) {
         self.touch(At::Disk(node), times);
     }
 
-    /// Something was done on a disk.
+    /// Counts a disk operation.
     pub(super) fn disk_used(&mut self, node: NodeIndex) {
         self.touch(At::SlowDisk(node), 1);
     }
 
-    /// A task waits for its node to go on.
+    /// Counts a step that a paused node has skipped.
     pub(super) fn held_up(&mut self, node: NodeIndex) {
         self.touch(At::Pause(node), 1);
     }
 
-    /// A task takes time on its slow node.
+    /// Counts a task that was delayed on a slow node.
     pub(super) fn slowed_down(&mut self, node: NodeIndex) {
         self.touch(At::SlowNode(node), 1);
     }

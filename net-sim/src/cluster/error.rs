@@ -1,4 +1,4 @@
-//! How a run fails.
+//! The errors of a run.
 
 use std::fmt;
 use std::ops::Range;
@@ -7,12 +7,12 @@ use std::time::Duration;
 use super::Report;
 use super::determinism::{Divergence, explain};
 
-/// A run has failed. Its report says what had happened until then.
+/// The error for a failed run, with the report of the run up to the failure.
 #[derive(Debug)]
 pub struct SimulationError {
-    /// Why.
+    /// The reason for the failure.
     pub cause: Cause,
-    /// What happened until then; the seed among it.
+    /// The report of the run up to the failure, which includes the seed.
     pub report: Box<Report>,
 }
 
@@ -40,53 +40,61 @@ impl std::error::Error for SimulationError {
     }
 }
 
-/// Why a run has failed.
+/// The reason why a run failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Cause {
-    /// The application of a host has returned an error.
+    /// The application of a host returned an error.
     #[error("the application of host {host} failed: {error}")]
     App {
-        /// The host.
+        /// The name of the host.
         host: String,
-        /// What it returned.
+        /// The error that the application returned.
         error: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// Something has panicked: an application, a task that it had spawned, a worker, or the script.
+    /// An application, a spawned task, a worker or the script panicked.
     #[error("{} panicked at {location}: {message}", .host.as_deref().unwrap_or("the simulation"))]
     Panic {
-        /// The host; `None` where it was not on one, as in the script.
+        /// The name of the host, or `None` if the panic occurred outside any host, such as in the
+        /// script.
         host: Option<String>,
-        /// What it said.
+        /// The panic message.
         message: String,
-        /// Where in the source.
+        /// The source location of the panic.
         location: String,
     },
-    /// The time was over before all applications had ended.
-    #[error("after {limit:?} these had not ended: {}", running.join(", "))]
+    /// The time limit expired before all applications and the script had finished.
+    #[error("timed out after {limit:?} while waiting for: {}", running.join(", "))]
     Timeout {
-        /// How long the run could last.
+        /// The time limit, in simulated time.
         limit: Duration,
-        /// The hosts whose applications were still running; `script` for the script.
+        /// The hosts whose applications were still running, and `script` if the script was still
+        /// running.
         running: Vec<String>,
     },
-    /// The tasks of a host have run on and on without letting time pass, as one does that asks for the time until it has come.
+    /// The tasks of a host are in a busy loop, which prevents simulated time from advancing. A
+    /// typical cause is a loop that polls the clock.
     #[error(
-        "host {host} keeps itself busy, so that no time passes: wait for a time by `sleep`, and for others by what wakes the task, not by `yield_now`"
+        "host {host} is in a busy loop, so simulated time cannot advance; wait with `sleep` or a \
+         notification instead of `yield_now`"
     )]
     Spins {
-        /// The host.
+        /// The name of the host.
         host: String,
     },
-    /// Two members of a group hold something else after the same entries: its state machine, or the order or precision of something in it, is not the same
-    /// on each member. [`Simulation::states_may_differ`](super::Simulation::states_may_differ) is for machines of which equal states have several forms.
+    /// Two members of a group have different states after applying the same entries.
+    ///
+    /// The state machine is not deterministic, for example because ordering or numeric precision
+    /// differs between members. If equal states can have different snapshots, use
+    /// [`Simulation::states_may_differ`](super::Simulation::states_may_differ).
     #[error(
-        "hosts {} hold different states of a group after the same {entry} entries; check that `apply` is deterministic and that `restore` reverses `snapshot`", hosts.join(" and ")
+        "hosts {} have different states of a group after the same {entry} entries; check that \
+         `apply` is deterministic and that `restore` reverses `snapshot`", hosts.join(" and ")
     )]
     StatesDiffer {
-        /// The hosts.
+        /// The names of the two hosts.
         hosts: [String; 2],
-        /// The last entry that both have applied.
+        /// The index of the last entry that both members have applied.
         entry: u64,
     },
     /// Two runs of the same seed differ, because the application depends on a clock, on randomness
@@ -98,8 +106,8 @@ pub enum Cause {
         /// The first differing event, if further runs have reproduced the difference.
         divergence: Option<Box<Divergence>>,
     },
-    /// The simulation makes no sense as it is set up.
-    #[error("the simulation cannot be set up: {0}")]
+    /// The configuration of the simulation is invalid.
+    #[error("invalid simulation setup: {0}")]
     Setup(String),
 }
 

@@ -151,7 +151,7 @@ impl Injector {
 
 /// Returns the indexes of the next crash and of its restart, if that crash may be aimed now.
 ///
-/// It may not if another crash or restart is scheduled first, because the two could overlap.
+/// A crash is not aimed if another crash or restart comes first, because the two could overlap.
 fn next_aimed_crash(pending: &VecDeque<FaultEvent>) -> Option<(usize, usize)> {
     let mut faults = pending.iter().map(|event| &event.fault).enumerate();
     let next = faults.find(|(_, fault)| {

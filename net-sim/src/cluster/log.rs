@@ -1,4 +1,4 @@
-//! The log of a run, with simulated time.
+//! Logging with simulated timestamps.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,12 +11,14 @@ use super::current::CurrentRun;
 use crate::names::{NamedLog, Names};
 use crate::time::SimTime;
 
-/// Begins each line of a log with the simulated time and the name of the host.
+/// A `tracing` timer that starts each log line with the simulated time and the host name.
 ///
+/// [`check`](crate::check()) installs this timer automatically if `SMALTI_SEED` is set.
+///
+/// # Examples
 /// ```
 /// use smalti_sim::SimulatedTime;
 ///
-/// // For the runs of this thread; `check` does it by itself where `SMALTI_SEED` is set.
 /// let log = tracing_subscriber::fmt().with_timer(SimulatedTime).finish();
 /// tracing::subscriber::with_default(log, || { /* run a simulation */ });
 /// ```
@@ -42,7 +44,7 @@ pub(crate) fn log_filter(directives: &str) -> EnvFilter {
     EnvFilter::new(format!("{directives},turmoil=off"))
 }
 
-/// A log of runs on standard error, with names in the place of ids.
+/// Returns a subscriber that logs to standard error and replaces node ids with host names.
 pub(crate) fn log_to_stderr(
     filter: &str,
     names: &Names,
@@ -73,9 +75,10 @@ impl FormatTime for Fields {
     }
 }
 
-/// The time, and the host that is running. None once the run is over, while its hosts are taken down.
+/// Returns the simulated time and the running host, or `None` while the hosts of a finished run are
+/// being dropped.
 fn here() -> Option<(SimTime, Option<Arc<str>>)> {
-    // Somebody may write a line while the run is being changed.
+    // Use `try_lock`, because a line may be logged while the run state is locked.
     let run = CurrentRun::get()?;
     let state = run.try_lock()?;
     if state.is_over {

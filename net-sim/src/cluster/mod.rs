@@ -1,24 +1,27 @@
-//! Whole nodes and applications in a simulated network: the level "fast".
+//! Simulation of full nodes and their applications.
 //!
-//! A [`Simulation`] has hosts, each running an application as it would in production, with a
-//! [`Network`](smalti_core::Network) of its own. Each host has an executor of its own, with a
-//! clock that stands still while anything can run; between them is the transport of [`link`](crate::link),
-//! over sockets whose packets go through our own [faults](crate::faults).
+//! A [`Simulation`] consists of hosts. Each host runs an application as in production, with its own
+//! [`Network`](smalti_core::Network) and its own executor. The clock of an executor advances only
+//! when no task can run. Nodes communicate through the [`link`](crate::link) transport, and every
+//! packet passes through the [fault layer](crate::faults).
 //!
+//! # Examples
 //! ```
 //! use std::time::Duration;
-//! use smalti_core::Network;
+//!
+//! use smalti::Network;
 //! use smalti_sim::Simulation;
 //!
-//! async fn finds_the_others(network: Network) -> smalti_sim::AppResult {
-//!     network.discovery().catalog_watch().wait_for(|catalog| catalog.peers_count() == 2).await?;
+//! async fn discover_peers(network: Network) -> smalti_sim::AppResult {
+//!     let mut catalog = network.discovery().catalog_watch();
+//!     catalog.wait_for(|catalog| catalog.peers_count() == 2).await?;
 //!     Ok(())
 //! }
 //!
 //! let simulation = Simulation::new(7)
-//!     .host("a", finds_the_others)
-//!     .host("b", finds_the_others)
-//!     .host("c", finds_the_others)
+//!     .host("a", discover_peers)
+//!     .host("b", discover_peers)
+//!     .host("c", discover_peers)
 //!     .script(|control| async move {
 //!         control.partition("a", ["b", "c"]);
 //!         control.sleep(Duration::from_secs(2)).await;
@@ -27,6 +30,13 @@
 //! let report = simulation.run().unwrap();
 //! assert_eq!(report.trace_hash, simulation.run().unwrap().trace_hash);
 //! ```
+//!
+//! # Guarantees
+//!
+//! - A run is determined by its seed, hosts, faults and script, provided that the applications are
+//!   deterministic.
+//! - A crashed host has no further effects, even from its destructors.
+//! - A panic in any task fails its own run and no other run.
 
 mod agreement;
 mod alarm;

@@ -1,41 +1,48 @@
-//! Routers before hosts, which translate addresses and let in only some packets.
+//! Simulated NATs, which translate ports and filter incoming packets.
 //!
-//! A host keeps its address, and only its port is translated. So whoever sends to the port that the host itself knows meets the router, as with a private address that means nothing outside.
+//! A host behind a NAT keeps its IP address, and only its port is translated. The NAT drops packets
+//! that are sent to the local port of the host, so that port is as unreachable as a private
+//! address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-/// Which packets a router lets in, and which port it gives those that go out. Names as in RFC 3489, section 5; what a "cone" is, is a mapping that does not depend on the destination (RFC 4787,
-/// section 4.1).
+/// The mapping and filtering behaviour of a NAT.
+///
+/// The names follow RFC 3489, section 5. A "cone" NAT uses an endpoint-independent mapping (RFC
+/// 4787, section 4.1). See [`Simulation::behind`](super::Simulation::behind) for an example.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Nat {
-    /// One port for all destinations; lets everybody in.
+    /// Uses one external port for all destinations, and accepts packets from any sender.
     FullCone,
-    /// One port for all destinations; lets in those hosts that something went out to.
+    /// Uses one external port for all destinations, and accepts packets from the IP addresses that
+    /// the host has sent to.
     AddressRestricted,
-    /// One port for all destinations; lets in those ports of hosts that something went out to, as most routers at home do.
+    /// Uses one external port for all destinations, and accepts packets from the IP addresses and
+    /// ports that the host has sent to. Most home routers behave like this.
     PortRestricted,
-    /// Another port for each destination, which alone is let in.
+    /// Uses a different external port for each destination, and accepts packets only from that
+    /// destination.
     Symmetric,
 }
 
-/// The first port that a router gives.
+/// The first external port that a NAT allocates.
 const FIRST_PORT: u16 = 20_000;
 
-/// The router of one host.
+/// The NAT of one host.
 pub(super) struct Router {
     nat: Nat,
     next_port: u16,
-    /// Ports outside, by the host's own and, where they differ for each, the destination.
+    /// The external ports, by local port and, for a symmetric NAT, by destination.
     ports: BTreeMap<(u16, Option<SocketAddr>), u16>,
-    /// What is behind each port outside.
+    /// The mapping of each external port.
     behind: BTreeMap<u16, Behind>,
 }
 
 struct Behind {
     port: u16,
-    /// Where something went out to.
+    /// The destinations that the host has sent to through this mapping.
     sent_to: BTreeSet<SocketAddr>,
 }
 
@@ -49,13 +56,13 @@ impl Router {
         }
     }
 
-    /// Forgets all that went out: the host gets other ports from now on.
+    /// Removes all mappings. New mappings use different ports.
     pub(super) fn forget(&mut self) {
         self.ports.clear();
         self.behind.clear();
     }
 
-    /// The port from which a packet of the host's `port` comes, as `to` sees it.
+    /// Translates an outgoing packet from the local `port` to `to`, and returns the external port.
     pub(super) fn send(&mut self, port: u16, to: SocketAddr) -> u16 {
         let key = (port, Some(to).filter(|_| self.nat == Nat::Symmetric));
         let outside = *self.ports.entry(key).or_insert_with(|| {
@@ -71,7 +78,8 @@ impl Router {
         outside
     }
 
-    /// The port of the host that a packet to the router's `port` is for. `None`: it is not let in.
+    /// Translates an incoming packet for the external `port`. Returns the local port, or `None` if
+    /// the packet is filtered.
     pub(super) fn receive(&self, port: u16, from: SocketAddr) -> Option<u16> {
         let behind = self.behind.get(&port)?;
         let knows_host = |ip: IpAddr| behind.sent_to.iter().any(|to| to.ip() == ip);

@@ -1,4 +1,4 @@
-//! How simulated hosts find each other without an address, as nodes in one local network do by multicast DNS.
+//! Simulated local discovery, which stands in for mDNS.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,30 +12,31 @@ use crate::NodeIndex;
 use crate::rng::between;
 use crate::time::SimTime;
 
-/// Hosts see each other so long after both have begun to search, at most. It varies with each pair and life.
+/// The maximum delay until two searching hosts discover each other. The actual delay varies with
+/// the pair of hosts and their boots.
 const SEEN_WITHIN: Duration = Duration::from_secs(1);
 
-/// How often is looked who is there.
+/// The interval at which a host polls for new peers.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// What a host shows of itself.
+/// The announcement of a host.
 pub(super) struct Shown {
     life: Life,
     since: SimTime,
     presence: Presence,
 }
 
-/// The search of one life of a host.
+/// The local discovery of one boot of a host.
 pub(super) struct SimNearby {
     run: Run,
     life: Life,
     since: SimTime,
-    /// The lives of hosts that were seen.
+    /// The boot in which each host was last discovered.
     seen: BTreeMap<NodeIndex, u32>,
 }
 
 impl SimNearby {
-    /// Shows `presence` to the others, and begins to search.
+    /// Announces `presence` and starts searching for peers.
     pub(super) fn new(run: Run, life: Life, presence: Presence) -> Self {
         let mut state = run.lock();
         let since = state.sim_time(life);
@@ -54,7 +55,8 @@ impl SimNearby {
         }
     }
 
-    /// A host that is seen by now and was not before. None is while packets do not get from there to here.
+    /// Returns a newly discovered host. A host is not discovered while a partition blocks its
+    /// packets to this host.
     fn look(&mut self) -> Option<PeerAddr> {
         let state = self.run.lock();
         let now = state.sim_time(self.life);
@@ -101,7 +103,7 @@ impl LocalDiscovery for SimNearby {
     }
 }
 
-/// A search that finds nobody.
+/// A local discovery that never finds a peer.
 pub(super) struct Nobody;
 
 impl LocalDiscovery for Nobody {
@@ -116,7 +118,7 @@ impl LocalDiscovery for Nobody {
 
 impl Drop for SimNearby {
     fn drop(&mut self) {
-        // What a crashed host leaves behind is not seen any more.
+        // Withdraw the announcement, which also happens when the host crashes.
         if let Some(mut state) = self.run.try_lock() {
             let life = self.life;
             state.shown.retain(|_, shown| shown.life != life);

@@ -1,4 +1,5 @@
-//! Receives the events that the nodes of a run report, and passes them to their users.
+//! Receives the events that nodes report, and forwards them to the checks, the fault injector and
+//! the timeline.
 
 use std::collections::{BTreeMap, BTreeSet};
 

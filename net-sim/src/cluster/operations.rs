@@ -1,4 +1,4 @@
-//! The operations of applications in a run, one by one, so that a failure can be made smaller.
+//! Tracks the operations of applications, so that shrinking can skip them individually.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -10,42 +10,43 @@ use crate::NodeIndex;
 use crate::time::SimTime;
 use crate::trace::{EventKind, digest};
 
-/// Where the script stands among the hosts.
+/// The pseudo host index of the script.
 pub(crate) const SCRIPT: NodeIndex = NodeIndex(u32::MAX);
 
-/// Names an operation of a run by who asked for it, and how many had been asked for before.
+/// The identifier of an operation, which consists of its host, boot and sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct OperationId {
-    /// The host; the last number there is for the script.
+    /// The host that requested the operation, or `NodeIndex(u32::MAX)` for the script.
     pub host: NodeIndex,
-    /// How often the host had been started again.
+    /// The number of times that the host had restarted.
     pub boot: u32,
-    /// How many operations that life had asked for before.
+    /// The number of operations that the host had previously requested in this boot.
     pub number: u32,
 }
 
-/// An operation that took place.
+/// An operation for which [`operation_enabled`] returned `true`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// Its name.
+    /// The identifier of the operation.
     pub id: OperationId,
-    /// When it began.
+    /// The time at which the operation started.
     pub at: SimTime,
-    /// The application's words for it.
+    /// The description that the application provided.
     pub text: String,
 }
 
 /// The operations of a run.
 pub(super) struct Operations {
-    /// How many each life of a host has asked for.
+    /// The number of operations requested in each boot of each host.
     asked: BTreeMap<(NodeIndex, u32), u32>,
-    /// Those that may take place. All may where there is no such list.
+    /// The enabled operations, or `None` if all operations are enabled.
     allowed: Option<BTreeSet<OperationId>>,
     pub(super) done: Vec<Operation>,
 }
 
 impl Operations {
-    /// None but these, where there is such a list.
+    /// Creates a tracker that enables only the `allowed` operations, or all operations if `allowed`
+    /// is `None`.
     pub(super) const fn allowed(allowed: Option<BTreeSet<OperationId>>) -> Self {
         Self {
             asked: BTreeMap::new(),
@@ -55,9 +56,14 @@ impl Operations {
     }
 }
 
-/// Whether an application is to do something now. It is, except while [`check`](crate::check()) looks for the fewest operations with which a run
-/// fails.
+/// Records an operation and returns whether the application should perform it.
 ///
+/// This returns `true`, except during shrinking, when [`check`](crate::check()) skips operations to
+/// find a minimal failing run. Outside a simulation, it always returns `true`.
+///
+/// The description appears in the log, the timeline and the failure report.
+///
+/// # Examples
 /// ```
 /// # struct Transfer(u64);
 /// # async fn transfer(_: &Transfer) {}
@@ -69,8 +75,6 @@ impl Operations {
 /// }
 /// # }
 /// ```
-///
-/// The text is in the log, in the timeline, and in what `check` says of a failure. Outside of a simulation everything takes place.
 pub fn operation_enabled(operation: impl fmt::Display) -> bool {
     let Some(run) = CurrentRun::get() else {
         return true;
@@ -100,7 +104,7 @@ pub fn operation_enabled(operation: impl fmt::Display) -> bool {
         let text = text.clone();
         state.operations.done.push(Operation { id, at, text });
     }
-    // The log asks for the time and the host, so the run must not be locked.
+    // The run must be unlocked here, because the log reads its time and host.
     tracing::info!("{text}");
     true
 }

@@ -1,8 +1,8 @@
-//! Panics: each fails its own run, wherever in it they happen, and no other run.
+//! Attributes each panic to the run in which it occurs.
 //!
-//! A task that panics ends, and only who awaits its handle would learn of it. So a hook, installed once
-//! for the process and chained before the one that was there, notes every panic of a thread on which a run
-//! is under way, for that run.
+//! Normally, only the task that awaits a join handle notices that a spawned task has panicked. A
+//! process-wide hook, which runs before the previous hook, therefore records each panic for the
+//! current run of its thread. Runs on other threads are unaffected.
 
 use std::cell::{Cell, RefCell};
 use std::panic::PanicHookInfo;
@@ -13,18 +13,19 @@ use std::sync::Once;
 pub(super) struct PanicReport {
     pub(super) message: String,
     pub(super) location: String,
-    /// The executor on which it happened, which tells the host.
+    /// The executor on which the panic occurred, which identifies the host.
     pub(super) executor: Option<tokio::runtime::Id>,
 }
 
 thread_local! {
-    /// The first panic of the run that is under way on this thread; `None` outside of all runs.
+    /// The first panic of the current run. The outer `Option` is `None` outside a run.
     static WATCHED: RefCell<Option<Option<PanicReport>>> = const { RefCell::new(None) };
-    /// Whether panics of runs are noted alone, and not written anywhere.
+    /// Whether panics in runs are recorded without being printed.
     static IS_QUIET: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Does something whose runs fail again and again: only the reports say of what panics.
+/// Calls `something` without printing the panics of its runs. The errors of the runs still include
+/// the panics.
 pub(crate) fn quietly<R>(something: impl FnOnce() -> R) -> R {
     IS_QUIET.set(true);
     let result = something();
@@ -32,9 +33,9 @@ pub(crate) fn quietly<R>(something: impl FnOnce() -> R) -> R {
     result
 }
 
-/// Notes the panics of this thread for as long as it exists.
+/// A guard that records the panics of this thread.
 pub(super) struct PanicWatch {
-    /// What was watched before: a run within a run.
+    /// The state of the enclosing run, which is restored on drop because runs can be nested.
     outer: Option<Option<PanicReport>>,
 }
 
@@ -55,10 +56,10 @@ impl PanicWatch {
         }
     }
 
-    /// The first panic since the last call.
+    /// Returns the first panic since the last call.
     #[expect(
         clippy::unused_self,
-        reason = "only a watch that exists has noted anything"
+        reason = "panics are recorded only while the guard exists"
     )]
     pub(super) fn take(&self) -> Option<PanicReport> {
         WATCHED.with(|watched| watched.borrow_mut().as_mut().and_then(Option::take))
@@ -85,9 +86,10 @@ pub(super) fn with_advice(message: String) -> String {
     advice.to_owned()
 }
 
-/// Keeps the panic where it is the first of a run. Gives whether it is of one.
+/// Records the panic if it is the first of the current run. Returns whether the panic occurred in a
+/// run.
 fn note(info: &PanicHookInfo<'_>) -> bool {
-    // A panic within this function, or while the cell is gone, must not become an abort.
+    // A second panic would abort the process, so tolerate a cell that is borrowed or destroyed.
     let noted = WATCHED.try_with(|watched| {
         let Ok(mut watched) = watched.try_borrow_mut() else {
             return false;
@@ -96,7 +98,7 @@ fn note(info: &PanicHookInfo<'_>) -> bool {
             let payload = info.payload();
             let words = payload.downcast_ref::<&str>().copied();
             let words = words.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
-            let message = words.unwrap_or("a panic without words").to_owned();
+            let message = words.unwrap_or("a panic with a non-string payload").to_owned();
             let location = info
                 .location()
                 .map_or_else(String::new, ToString::to_string);

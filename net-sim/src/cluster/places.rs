@@ -1,4 +1,4 @@
-//! Where hosts are: each has an address, and another one once it has moved to another network.
+//! The IP addresses of hosts, which change when a host moves to another network.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -11,25 +11,26 @@ use crate::NodeIndex;
 /// 192.168.0.1.
 const FIRST_ADDRESS: u32 = 0xc0a8_0001;
 
-/// From a host's address to its next one.
+/// The offset between two successive addresses of a host.
 const NETWORK: u32 = 1 << 16;
 
-/// The address of a host that has not moved: they are numbered in the order in which they were declared.
+/// Returns the initial address of a host. Addresses are assigned in the order in which hosts were
+/// added.
 pub(super) fn first_address_of(node: NodeIndex) -> IpAddr {
     IpAddr::V4(Ipv4Addr::from_bits(FIRST_ADDRESS + node.0))
 }
 
-/// See the module.
+/// The current address of each host.
 #[derive(Default)]
 pub(super) struct Places {
-    /// How often hosts have moved.
+    /// The number of times that each host has moved.
     moves: BTreeMap<NodeIndex, u32>,
-    /// Told when a host has.
+    /// Notified when a host moves.
     pub(super) changed: Arc<Notify>,
 }
 
 impl Places {
-    /// The host is in another network from now on.
+    /// Moves a host to another network.
     pub(super) fn relocate(&mut self, node: NodeIndex) {
         *self.moves.entry(node).or_default() += 1;
         self.changed.notify_waiters();
@@ -39,7 +40,7 @@ impl Places {
         self.moves.get(&node).copied().unwrap_or_default()
     }
 
-    /// The address of a host.
+    /// Returns the current address of a host.
     pub(super) fn address_of(&self, node: NodeIndex) -> IpAddr {
         let moved = NETWORK.wrapping_mul(self.moves_of(node));
         IpAddr::V4(Ipv4Addr::from_bits(
@@ -47,7 +48,7 @@ impl Places {
         ))
     }
 
-    /// The host of these that has the address.
+    /// Returns the host that currently has `address`, among the first `hosts` hosts.
     pub(super) fn host_at(&self, address: IpAddr, hosts: usize) -> Option<NodeIndex> {
         let IpAddr::V4(address) = address else {
             return None;

@@ -1,4 +1,4 @@
-//! The rare things that happen where an application asks [`buggify`](smalti_core::buggify()).
+//! Decides the results of [`buggify`](smalti_core::buggify()) in a run.
 
 use rand_chacha::ChaCha8Rng;
 
@@ -6,17 +6,19 @@ use super::current::CurrentRun;
 use super::operations::operation_enabled;
 use crate::rng::chance;
 
-/// How many runs in a million a point is live in, and how often it happens there.
+/// The probability that a point is active in a run. An active point fires with the probability
+/// `HAPPENS_PPM` on each call.
 const LIVE_PPM: u32 = 250_000;
 const HAPPENS_PPM: u32 = 250_000;
 
-/// A point of an application that was asked for in this run.
+/// The state of a `buggify` point that was called in this run.
 pub(super) struct Point {
     rng: ChaCha8Rng,
     is_live: bool,
 }
 
-/// Decides by the seed, and makes an operation of it, which can be left out of a failure.
+/// Decides from the seed whether the point `name` fires. Each firing is recorded as an operation,
+/// so that shrinking can skip it.
 pub(super) fn decide(name: &'static str) -> bool {
     let Some(run) = CurrentRun::get() else {
         return false;

@@ -1,4 +1,5 @@
-//! The present while a task is polled: no time passes then, and to read the clock of an executor takes long.
+//! Caches the simulated time while a task is polled. Time does not advance during a poll, and
+//! reading the clock of an executor is slow.
 
 use std::cell::Cell;
 
@@ -8,20 +9,20 @@ thread_local! {
     static PRESENT: Cell<Option<SimTime>> = const { Cell::new(None) };
 }
 
-/// Keeps the present for as long as it exists.
+/// A guard that caches the simulated time for this thread.
 pub(super) struct Present {
     outer: Option<SimTime>,
 }
 
 impl Present {
-    /// It is `now` until this is dropped.
+    /// Caches `now` until the guard is dropped.
     pub(super) fn is(now: SimTime) -> Self {
         Self {
             outer: PRESENT.replace(Some(now)),
         }
     }
 
-    /// The present, where a task is being polled.
+    /// Returns the cached time if a task is being polled.
     pub(super) fn get() -> Option<SimTime> {
         PRESENT.get()
     }

@@ -1,19 +1,19 @@
-//! The processor of a host that is slow.
+//! The simulated CPU of a slow host.
 
 use std::time::Duration;
 
 use crate::time::SimTime;
 
-/// Does one piece of work after the other. By default work takes no time.
+/// A CPU that runs one task poll at a time. By default, a poll takes no time.
 #[derive(Debug, Default)]
 pub(super) struct Processor {
-    /// How long each piece of work takes.
+    /// The duration of each poll.
     cost: Duration,
     busy_until: SimTime,
 }
 
 impl Processor {
-    /// Each piece of work takes so long from now on. Work that waits keeps its turn.
+    /// Sets the duration of future polls. Polls that are already queued keep their slots.
     pub(super) const fn slow_down(&mut self, cost: Duration) {
         self.cost = cost;
     }
@@ -22,13 +22,13 @@ impl Processor {
         !self.cost.is_zero()
     }
 
-    /// Takes on a piece of work, behind all others. Gives when it is done.
+    /// Queues a poll and returns the time at which it completes.
     pub(super) fn book(&mut self, now: SimTime) -> SimTime {
         self.busy_until = self.busy_until.max(now) + self.cost;
         self.busy_until
     }
 
-    /// The host has crashed, and its work is gone. It stays as slow.
+    /// Discards the queued polls after a crash. The CPU remains slow.
     pub(super) const fn clear(&mut self) {
         self.busy_until = SimTime::ZERO;
     }

@@ -1,4 +1,4 @@
-//! Where a run is, for whoever watches it from another thread.
+//! Publishes the progress of a run to other threads.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -6,24 +6,26 @@ use std::time::Duration;
 use crate::NodeIndex;
 use crate::time::SimTime;
 
-/// Bits for the host. The others hold the simulated time in milliseconds.
+/// The number of low bits that store the host. The remaining bits store the simulated time in
+/// milliseconds.
 const HOST_BITS: u32 = 16;
 
-/// The host that runs now, counted from one, and the simulated time. Zero until one has run.
+/// The running host, numbered from one, and the simulated time. The value is zero before the first
+/// step.
 #[derive(Debug, Default)]
 pub(crate) struct Pulse(AtomicU64);
 
 impl Pulse {
-    /// This host runs from now on.
+    /// Records that `node` starts a step at `now`.
     pub(super) fn is_at(&self, node: NodeIndex, now: SimTime) {
         let millis = now.since(SimTime::ZERO).as_nanos() / 1_000_000;
         let millis = u64::try_from(millis).unwrap_or(u64::MAX);
         let host = u64::from(node.0 + 1) % (1 << HOST_BITS);
-        // Nothing else is read with it.
+        // `Relaxed` is sufficient because the value does not guard other data.
         self.0.store(millis << HOST_BITS | host, Ordering::Relaxed);
     }
 
-    /// The running host and the simulated time, or `None` before the first step.
+    /// Returns the running host and the simulated time, or `None` before the first step.
     pub(crate) fn read(&self) -> Option<(NodeIndex, Duration)> {
         let pulse = self.0.load(Ordering::Relaxed);
         let host = u32::try_from(pulse % (1 << HOST_BITS))
@@ -39,7 +41,7 @@ mod tests {
     use crate::Simulation;
 
     #[test]
-    #[expect(clippy::disallowed_methods, reason = "an application may do so")]
+    #[expect(clippy::disallowed_methods, reason = "applications may use tokio's timers")]
     fn whoever_waits_for_a_run_sees_where_it_is() {
         let waits = |_| async {
             tokio::time::sleep(Duration::from_secs(2)).await;

@@ -1,4 +1,4 @@
-//! What a run leaves behind.
+//! The report of a run.
 
 use std::collections::BTreeSet;
 
@@ -10,30 +10,41 @@ use crate::time::SimTime;
 use crate::timeline::Recording;
 use crate::trace::Trace;
 
-/// What happened in a run.
+/// The events and statistics of a run.
+///
+/// # Examples
+/// ```
+/// use smalti_sim::Simulation;
+///
+/// let report = Simulation::new(7).host("a", |_network| async { Ok(()) }).run().unwrap();
+/// println!("{} events in {} s, hash {:016x}", report.events, report.time, report.trace_hash);
+/// ```
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Report {
-    /// The seed.
+    /// The seed of the run.
     pub seed: u64,
-    /// The hash of the trace: equal for equal runs.
+    /// The hash of the trace. Identical runs have equal hashes.
     pub trace_hash: u64,
-    /// How many events the trace has.
+    /// The number of events in the trace.
     pub events: u64,
-    /// How much time was simulated.
+    /// The simulated time at the end of the run.
     pub time: SimTime,
-    /// What the hosts are called, by their [index](crate::NodeIndex).
+    /// The host names, by [index](crate::NodeIndex).
     pub hosts: Vec<String>,
-    /// Every fault that has struck, and when.
+    /// The injected faults and their times.
     pub faults: Vec<FaultEvent>,
-    /// How much each of the faults has touched: packets, calls of a disk, tasks that were held up. Zero for what did nothing, such as a partition under which
-    /// nobody spoke, and for what only ends another.
+    /// The number of packets, disk calls or tasks that each entry of [`faults`](Self::faults)
+    /// affected.
+    ///
+    /// The number is zero for repairs, and for faults without effect, such as a partition during
+    /// which no packets were sent.
     pub effects: Vec<u64>,
     /// The operations for which [`operation_enabled`](crate::operation_enabled) returned `true`.
     pub operations: Vec<Operation>,
-    /// The [rare states](crate::reached()) that were reached.
+    /// The counts of the [coverage points](crate::reached()).
     pub coverage: Coverage,
-    /// The whole trace: checkpoints, and lines where they were asked for.
+    /// The trace, with its checkpoints and any [recorded lines](super::Simulation::record_lines).
     pub trace: Trace,
     /// The features that were used and the notable events that occurred.
     pub(crate) milestones: BTreeSet<Milestone>,
@@ -42,16 +53,20 @@ pub struct Report {
 }
 
 impl Report {
-    /// The faults that have changed nothing: they came too late, or where nobody was. What only ends another fault is none.
+    /// Returns the faults that had no effect, because they were injected too late or hit an idle
+    /// component. Repairs are not included.
     pub fn idle_faults(&self) -> impl Iterator<Item = &FaultEvent> {
         let all = self.faults.iter().zip(&self.effects);
         let idle = all.filter(|(event, touched)| **touched == 0 && event.is_disruptive());
         idle.map(|(event, _)| event)
     }
 
-    /// The faults as a schedule, for [`Simulation::fault_schedule`](super::Simulation::fault_schedule): it
-    /// does the same again without a plan, to the same trace, and can be shortened. What a script has done
-    /// is among them: leave the script out, or take its faults out of the schedule.
+    /// Returns the injected faults as a schedule, which reproduces the same trace without a fault
+    /// plan and can be shortened.
+    ///
+    /// The schedule includes the faults of the script. To avoid injecting those twice, pass it to
+    /// [`Simulation::with_fault_schedule`](super::Simulation::with_fault_schedule), or omit the
+    /// script when using [`Simulation::fault_schedule`](super::Simulation::fault_schedule).
     #[must_use]
     pub fn fault_schedule(&self) -> FaultSchedule {
         FaultSchedule::from_recorded(&self.faults)

@@ -1,4 +1,4 @@
-//! A simulation under way: steps, faults, the script, and how it ends.
+//! The main loop of a simulation, which steps the hosts, injects faults and polls the script.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -35,19 +35,23 @@ use crate::time::{SimTime, whole_millis};
 use crate::trace::{EventKind, Trace};
 use crate::{Coverage, NodeIndex};
 
-/// The longest step of the simulation: hosts run one after the other, each for so long. Idle hosts cost by the step. No step is longer than a
-/// packet takes, so that none arrives on a host that is beyond it already (Chandy and Misra, Distributed Simulation, 1979); timers within a step
-/// keep their millisecond.
+/// The maximum length of a step. In each step, the hosts run sequentially for that length of
+/// time.
+///
+/// Longer steps are cheaper, because every step has a cost for idle hosts. A step must not exceed
+/// the minimum packet latency, so that no packet arrives in the past of its receiver (Chandy and
+/// Misra, Distributed Simulation, 1979). Timers within a step keep their millisecond resolution.
 const STEP_MAX: Duration = Duration::from_millis(10);
-/// The shortest: executors count whole milliseconds. Packets that take less may come later than they are due.
+/// The minimum length of a step, because executors count whole milliseconds. Packets with a lower
+/// latency may arrive late.
 const STEP_MIN: Duration = Duration::from_millis(2);
 
-/// A run under way.
+/// A run in progress.
 pub(super) struct Running<'a> {
     simulation: &'a Simulation,
     run: Run,
     executors: Executors,
-    /// The longest step that the network allows.
+    /// The longest step that the network latency permits.
     stride: Duration,
     script: Option<LocalFuture<()>>,
     injector: Injector,
@@ -56,7 +60,7 @@ pub(super) struct Running<'a> {
 }
 
 impl<'a> Running<'a> {
-    /// Sets a run up that keeps these events as text.
+    /// Sets up a run that records the events in `recorded` as text.
     pub(super) fn start(
         simulation: &'a Simulation,
         recorded: Range<u64>,
@@ -173,7 +177,7 @@ impl<'a> Running<'a> {
         self.end(result)
     }
 
-    /// Runs to the end, and cuts the power of all hosts there.
+    /// Runs to completion, and then crashes all hosts to capture their durable state.
     pub(super) fn run_to_warm_start(mut self) -> Result<WarmStart, SimulationError> {
         let result = self.run_to_end();
         for node in (0..).map(NodeIndex).take(self.simulation.hosts.len()) {
@@ -190,9 +194,9 @@ impl<'a> Running<'a> {
 
     fn end(self, result: Result<(), Cause>) -> Result<Report, SimulationError> {
         if let Err(cause) = &result {
-            tracing::error!("the run fails: {cause}");
+            tracing::error!("run failed: {cause}");
         }
-        // Nothing that destructors do belongs to the run.
+        // Fence all hosts, so that their destructors cannot affect the run.
         let report = {
             let mut state = self.run.lock();
             state.hosts.iter_mut().for_each(|host| host.fenced = true);
@@ -226,7 +230,7 @@ impl<'a> Running<'a> {
         }
     }
 
-    /// Whether the run has come to its end.
+    /// Runs one step, and returns whether the run has finished.
     fn step(&mut self) -> Result<bool, Cause> {
         let now = self.run.lock().now;
         let triggers = std::mem::take(&mut self.run.lock().observations.triggers);
@@ -259,7 +263,7 @@ impl<'a> Running<'a> {
         let stepped = std::panic::catch_unwind(step);
         self.failure()?;
         let Ok(step) = stepped else {
-            return Err(Cause::Setup("an executor has panicked".to_owned()));
+            return Err(Cause::Setup("an executor panicked".to_owned()));
         };
         let mut state = self.run.lock();
         state.now = now + step;
@@ -267,7 +271,7 @@ impl<'a> Running<'a> {
         Ok(false)
     }
 
-    /// How long it is until the next fault strikes, in whole milliseconds.
+    /// Returns the time until the next fault, rounded up to whole milliseconds.
     fn time_to_next_fault(&self, now: SimTime) -> Duration {
         let next = self.injector.next_at();
         let millis = next.since(now).as_nanos().div_ceil(1_000_000);
@@ -291,7 +295,7 @@ impl<'a> Running<'a> {
         let hosts = state.hosts.iter().filter(|host| host.is_waited_for());
         let script = self.script.is_some().then(|| "script".to_owned());
         let named = |host: &HostState| match host.fenced {
-            true => format!("{} (which is down)", host.name),
+            true => format!("{} (down)", host.name),
             false => host.name.to_string(),
         };
         hosts.map(named).chain(script).collect()
@@ -310,7 +314,8 @@ impl<'a> Running<'a> {
         Ok(())
     }
 
-    /// What has failed by now: a panic, or an application.
+    /// Returns an error if a task has panicked, replicas have diverged, a host is in a busy loop or
+    /// an application has failed.
     fn failure(&mut self) -> Result<(), Cause> {
         let mut state = self.run.lock();
         if let Some(PanicReport {
@@ -350,7 +355,7 @@ impl<'a> Running<'a> {
 
     fn strike(&mut self, fault: &Fault) {
         let fault = &match fault {
-            // Outputs are of machines: a host crashes at once.
+            // Only sans-IO state machines count outputs, so a host crashes immediately.
             Fault::CrashAfter(node, _) => Fault::Crash(*node),
             other => other.clone(),
         };
@@ -361,7 +366,7 @@ impl<'a> Running<'a> {
             self.stride = stride(state.faults.least_latency());
             state.now
         };
-        // How the network is at first is no fault.
+        // Do not log the initial network settings as a fault.
         if now > SimTime::ZERO && tracing::enabled!(tracing::Level::INFO) {
             let hosts = self.simulation.hosts.iter();
             let hosts: Vec<_> = hosts.map(|host| host.name.clone()).collect();
@@ -382,7 +387,7 @@ impl<'a> Running<'a> {
             Fault::SlowNode(node, cost) => self.run.lock().host_mut(node).processor.slow_down(cost),
             Fault::Drift(node, ppm) => self.run.lock().host_mut(node).clock.set_drift(now, ppm),
             Fault::Jump(node, micros) => self.run.lock().host_mut(node).clock.jump(micros),
-            // The fault layer has taken note.
+            // The fault layer has already applied these faults.
             Fault::PartitionOneWay(..)
             | Fault::Partition(..)
             | Fault::RepairOneWay(..)
@@ -407,7 +412,7 @@ impl<'a> Running<'a> {
             Fault::Relocate(node) => {
                 let mut state = self.run.lock();
                 state.places.relocate(node);
-                // Another network has another router.
+                // The new network has a different NAT.
                 if let Some(router) = state.routers.get_mut(&node) {
                     router.forget();
                 }
@@ -432,7 +437,8 @@ impl<'a> Running<'a> {
         }
     }
 
-    /// Whether there is such a host. A schedule may have been drawn for more, and a run may be reduced to fewer.
+    /// Returns whether the host participates in this run. A schedule may have been generated for
+    /// more hosts, and shrinking may have removed hosts.
     fn takes_part(&self, node: NodeIndex) -> bool {
         let reduced = self.simulation.reduced.as_ref();
         let is_absent = reduced.is_some_and(|reduced| reduced.absent.contains(&node));
@@ -443,7 +449,8 @@ impl<'a> Running<'a> {
         self.run.lock().host(node).disk.disk().clone()
     }
 
-    /// First the fence, then the end: destructors run, and nothing that they do takes effect.
+    /// Crashes a host. The host is fenced before its tasks are dropped, so their destructors have
+    /// no effect.
     fn crash(&mut self, node: NodeIndex) {
         let was_up = {
             let mut state = self.run.lock();
@@ -473,17 +480,19 @@ impl<'a> Running<'a> {
     }
 }
 
-/// Leaves out of the log what destructors say: they do as if a node had been shut down.
+/// Calls `something` with logging disabled. Destructors would otherwise log a graceful shutdown
+/// that never happened.
 fn unheard(something: impl FnOnce()) {
     tracing::subscriber::with_default(NoSubscriber::default(), something);
 }
 
-/// The longest step, in whole milliseconds, where a packet takes so long at least.
+/// Returns the longest step, in whole milliseconds, for the minimum packet latency.
 fn stride(least_latency: Duration) -> Duration {
     whole_millis(least_latency.clamp(STEP_MIN, STEP_MAX))
 }
 
-/// One life of a host. It never ends by itself: what the application has left behind runs on.
+/// Runs one boot of a host. The future never completes, so that spawned tasks keep running after
+/// the application has returned.
 pub(super) async fn run_host(run: Run, node: NodeIndex, app: App) {
     let (life, key) = {
         let mut state = run.lock();

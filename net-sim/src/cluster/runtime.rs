@@ -27,10 +27,10 @@ use super::{deployment, stores, transport};
 use crate::time::{SimTime, whole_millis};
 use crate::trace::{EventKind, digest};
 
-/// What one life of one host has of the world.
+/// The runtime of one boot of a host.
 ///
-/// Everything goes through the fence: once the host has crashed, nothing that its former tasks and their
-/// destructors do takes effect.
+/// All calls are fenced. Once the host has crashed, its former tasks and their destructors have no
+/// effect.
 pub(super) struct SimRuntime {
     run: Run,
     life: Life,
@@ -39,7 +39,7 @@ pub(super) struct SimRuntime {
 }
 
 impl SimRuntime {
-    /// The runtime of `life`, on whose executor this is called.
+    /// Creates the runtime for `life`. Must be called on the executor of that host.
     pub(super) fn new(run: Run, life: Life) -> Self {
         let variation = run.lock().variation;
         Self {
@@ -78,7 +78,7 @@ impl Clock for SimRuntime {
     }
 }
 
-/// Completes when the clock of `life` shows `deadline`.
+/// Waits until the monotonic clock of the host reaches `deadline`.
 pub(super) async fn sleep_until(run: &Run, life: Life, deadline: Instant) {
     if deadline == Instant::FAR_FUTURE {
         return std::future::pending().await;
@@ -88,7 +88,8 @@ pub(super) async fn sleep_until(run: &Run, life: Life, deadline: Instant) {
         loop {
             let (now, due) = {
                 let state = run.lock();
-                // The clock may run fast or slow, and change its rate before it is there.
+                // Recompute the deadline on each wake-up, because the drift of the clock may have
+                // changed.
                 let clock = &state.host(life.node).clock;
                 let now = state.sim_time(life);
                 if clock.monotonic(now) >= deadline {
@@ -116,10 +117,10 @@ impl Entropy for SimRuntime {
 impl Spawner for SimRuntime {
     #[expect(
         clippy::disallowed_methods,
-        reason = "this is where the tasks of a host are run"
+        reason = "this implements the spawner of a simulated host"
     )]
     fn spawn(&self, _name: &'static str, task: BoxFuture<'static, ()>) {
-        // By the host's own executor: the handle may have been taken to another host.
+        // Use the executor of this host, because the caller may be running on another host.
         self.executor
             .spawn(HostTask::new(self.run.clone(), self.life, task));
     }
@@ -220,7 +221,8 @@ impl Transport for SimRuntime {
         Ok(Box::new(nearby))
     }
 
-    /// Those that are found in the directory are found nearby too, and nobody where hosts have bootstrap peers.
+    /// Simulates the DHT with local discovery. If the hosts use bootstrap peers, the search finds
+    /// no peers.
     fn search_dht(
         &self,
         presence: Presence,
@@ -242,7 +244,7 @@ pub(super) struct HostTask<F> {
     run: Run,
     life: Life,
     task: F,
-    /// When the slow host runs it next.
+    /// The time of the next poll on a slow host, and the timer for it.
     turn: Option<(SimTime, Alarm)>,
 }
 
@@ -278,7 +280,8 @@ impl<F: Future + Unpin> Future for HostTask<F> {
                 return Poll::Pending;
             }
             if host.processor.is_slow() && turn.is_none() {
-                // Rounded down, or else each task would wait for a whole millisecond, however little it takes.
+                // Round down. Otherwise every poll would take a whole millisecond, however low its
+                // cost.
                 let wait = whole_millis(host.processor.book(now).since(now));
                 *turn = Some((now + wait, Alarm::default()));
                 state.effects.slowed_down(life.node);

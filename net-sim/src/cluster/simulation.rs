@@ -1,4 +1,4 @@
-//! A simulation, as users set it up and run it.
+//! The builder and entry point of a simulation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -34,13 +34,13 @@ use crate::time::SimTime;
 use crate::trace::Trace;
 use crate::{Coverage, NodeIndex};
 
-/// What an application returns. Any error converts by `?`.
+/// The result of a simulated application. The `?` operator converts any error into it.
 pub type AppResult = Result<(), Box<dyn std::error::Error + Send + Sync>>;
 
-/// The port on which the nodes of hosts listen.
+/// The port on which the node of each host listens.
 pub const PORT: u16 = 4_400;
 
-/// How long a run may last by default, in simulated time.
+/// The default time limit of a run, in simulated time.
 const DURATION_DEFAULT: Duration = Duration::from_secs(300);
 
 pub(super) type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
@@ -53,7 +53,7 @@ pub(super) type Script = Rc<dyn Fn(Control) -> LocalFuture<()>>;
 pub(super) enum Key {
     /// The key that is derived from the seed and the host name, on the first start.
     New,
-    /// The same key, on a later start.
+    /// The first key again, on a later start.
     Retained,
     /// The key in the data directory, or else a new random key.
     Generated,
@@ -62,19 +62,34 @@ pub(super) enum Key {
 pub(super) struct Host {
     pub(super) name: Arc<str>,
     pub(super) awaited: bool,
-    /// Other hosts list this host by its node id, so its key must not change.
+    /// Whether other hosts list this host by its node id, in which case its key must not change.
     pub(super) is_listed: bool,
-    /// The host has no node, and fault plans do not crash it.
+    /// Whether the host is a client, which has no node and is never crashed by a fault plan.
     pub(super) is_client: bool,
     /// Set if the host belongs to a deployment.
     pub(super) deployment: Option<Arc<Settings>>,
     pub(super) app: App,
 }
 
-/// Hosts in a network, and what goes wrong. See the [module](crate::cluster).
+/// A simulated cluster, which consists of hosts, faults and an optional script.
 ///
-/// A run is a function of the seed, the hosts and the faults. It ends when all hosts' applications have
-/// returned `Ok` and the script has ended, or at the first failure.
+/// A run is determined by the seed, the hosts and the faults. It ends when the application of every
+/// [host](Self::host) has returned `Ok` and the script has finished, or at the first failure. Use
+/// [`check`](crate::check()) to run a simulation for many seeds.
+///
+/// # Examples
+/// ```
+/// use smalti_sim::Simulation;
+///
+/// let simulation = Simulation::new(7)
+///     .service("server", |_network| std::future::pending())
+///     .host("worker", |network| async move {
+///         let mut catalog = network.discovery().catalog_watch();
+///         catalog.wait_for(|catalog| catalog.peers_count() == 1).await?;
+///         Ok(())
+///     });
+/// simulation.run().unwrap();
+/// ```
 pub struct Simulation {
     pub(super) seed: u64,
     pub(super) network: NetworkId,
@@ -82,15 +97,15 @@ pub struct Simulation {
     pub(super) plan: FaultPlan,
     pub(super) faults_until: Option<Duration>,
     pub(super) schedule: Option<FaultSchedule>,
-    /// Whether the faults that the script asks for strike.
+    /// Whether the faults that the script requests are injected.
     pub(super) heeds_script: bool,
-    /// What of the run is to happen, where not all is.
+    /// The subset of the run to execute, or `None` for the complete run.
     pub(super) reduced: Option<Reduced>,
-    /// The operations that take place, where not all do.
+    /// The enabled operations, or `None` if all operations are enabled.
     pub(super) operations: Option<BTreeSet<OperationId>>,
-    /// Whether hosts have no bootstrap peers and find each other by themselves.
+    /// Whether hosts use local discovery instead of bootstrap peers.
     pub(super) are_near: bool,
-    /// The hosts behind routers.
+    /// The hosts that are behind a NAT.
     nats: Vec<(String, Nat)>,
     pub(super) coverage_points: Vec<&'static str>,
     pub(super) states_may_differ: bool,
@@ -115,7 +130,9 @@ impl std::fmt::Debug for Simulation {
 }
 
 impl Simulation {
-    /// A simulation without hosts and without faults. Packets take 5 ms at least and 10 ms on average.
+    /// Creates a simulation without hosts or faults.
+    ///
+    /// The default packet latency is at least 5 ms and 10 ms on average.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self {
@@ -147,9 +164,12 @@ impl Simulation {
         }
     }
 
-    /// A simulation that goes on from `warm_start`, in the same network and with the same kind of stores. Hosts are added as ever. One that has the name of
-    /// a host of the warm start is that host, started again; the others are new. All that happens from here on follows from `seed`, and the time of the run
-    /// begins at zero.
+    /// Creates a simulation that resumes from `warm_start`, with the same network id and the same
+    /// kind of stores.
+    ///
+    /// Add hosts as usual. A host restarts with its saved state if its name occurs in the warm
+    /// start, and is new otherwise. The run is determined by `seed`, and its simulated time starts
+    /// at zero. See [`WarmStart`] for an example.
     #[must_use]
     pub fn from_warm_start(warm_start: &WarmStart, seed: u64) -> Self {
         Self {
@@ -161,19 +181,25 @@ impl Simulation {
         }
     }
 
-    /// Runs each host only when something is due on it, which is faster. Tokio does not tell when its timers are due, so applications must do without
-    /// them: they wait by [`Network::clock`], and tests also by [`sleep`](crate::sleep) and [`timeout`](crate::timeout). A timer of `tokio::time` fails the run.
-    /// `tokio::spawn` and `tokio::time::Instant` work as ever.
+    /// Disables tokio's timers, so that each host runs only if one of its tasks is due. This makes
+    /// runs faster.
     ///
-    /// It changes nothing where the hosts speak real QUIC.
+    /// Tokio does not expose the deadlines of its timers, so using a timer from `tokio::time` then
+    /// fails the run. Applications must wait with [`Network::clock`], and tests can also use
+    /// [`sleep`](crate::sleep) and [`timeout`](crate::timeout). `tokio::spawn` and
+    /// `tokio::time::Instant` still work.
+    ///
+    /// This setting has no effect if the hosts use the real QUIC stack.
     #[must_use]
     pub const fn without_tokio_timers(mut self) -> Self {
         self.has_tokio_timers = false;
         self
     }
 
-    /// Lets the nodes speak QUIC with each other as in production, with TLS and all, over the simulated
-    /// network. It is several times slower; what it shows beyond is what only the real transport does.
+    /// Runs the production QUIC stack, including TLS, over the simulated network.
+    ///
+    /// This is several times slower, and adds coverage only for behaviour that is specific to the
+    /// real transport. It implies [`with_real_stores`](Self::with_real_stores).
     #[cfg(feature = "full")]
     #[must_use]
     pub const fn over_quic(mut self) -> Self {
@@ -181,8 +207,10 @@ impl Simulation {
         self
     }
 
-    /// Lets nodes with a data directory keep it in the store of production, on files of the simulated disk, which tear
-    /// and lose sectors of what was not synced. As [`over_quic`](Self::over_quic) does, at a smaller price.
+    /// Runs the production store on the simulated disk, for nodes that have a data directory.
+    ///
+    /// A crash can tear or lose the sectors that were not synced. This is cheaper than
+    /// [`over_quic`](Self::over_quic), which also enables the production store.
     #[cfg(feature = "full")]
     #[must_use]
     pub const fn with_real_stores(mut self) -> Self {
@@ -190,7 +218,9 @@ impl Simulation {
         self
     }
 
-    /// Gives the hosts that are added from now on no bootstrap peer. They find each other by themselves, within a second, as nodes do in one local network.
+    /// Omits the bootstrap peer for hosts that are added after this call.
+    ///
+    /// These hosts find each other within one second through simulated mDNS.
     #[must_use]
     pub const fn without_bootstrap(mut self) -> Self {
         self.are_near = true;
@@ -227,37 +257,63 @@ impl Simulation {
         }
     }
 
-    /// Puts the host called `name` behind a router that translates its port, and lets in only some packets. Others reach its node through a
-    /// [relay](NetworkBuilder::with_relaying).
+    /// Places the host `name` behind a NAT, which translates its port and filters incoming packets.
+    ///
+    /// Other nodes reach the host through a [relay](NetworkBuilder::with_relaying).
+    ///
+    /// # Panics
+    /// Running the simulation panics if no host has this name.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti_sim::{Nat, Simulation};
+    ///
+    /// let simulation = Simulation::new(7)
+    ///     .service("server", |_network| std::future::pending())
+    ///     .service("laptop", |_network| std::future::pending())
+    ///     .behind("laptop", Nat::PortRestricted);
+    /// ```
     #[must_use]
     pub fn behind(mut self, name: &str, nat: Nat) -> Self {
         self.nats.push((name.to_owned(), nat));
         self
     }
 
-    /// The routers of all hosts that have one.
+    /// Creates the NAT of each host that has one.
     pub(super) fn routers(&self) -> BTreeMap<NodeIndex, Router> {
         let router = |(name, nat): &(String, Nat)| {
             let place = self.hosts.iter().position(|host| *host.name == **name);
-            let place = place.unwrap_or_else(|| panic!("no host is called {name}"));
+            let place = place.unwrap_or_else(|| panic!("no host is named {name}"));
             (NodeIndex(place as u32), Router::new(*nat))
         };
         self.nats.iter().map(router).collect()
     }
 
-    /// The network that the hosts' nodes are in. Default: one named `simulation`.
+    /// Sets the network id of the hosts that are added after this call. The default is
+    /// `simulation`.
     #[must_use]
     pub fn network(mut self, network: impl Into<NetworkId>) -> Self {
         self.network = network.into();
         self
     }
 
-    /// Adds a host that runs `app`, from its beginning at each start of the host. The run waits for it to
-    /// return `Ok`. The node lives on after it, so that the others still find it, unless the application has
-    /// shut it down.
+    /// Adds a host that runs `app`. The run waits for the application to return `Ok`.
+    ///
+    /// The application runs from the beginning on each start of the host. After it returns, the
+    /// node keeps running and remains reachable, unless the application has shut it down.
     ///
     /// The node bootstraps from the first host. Its first key is derived from the seed and the
     /// name. Without a data directory, it [restarts with a new key](Self::with_stable_keys).
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti_sim::Simulation;
+    ///
+    /// let simulation = Simulation::new(7).host("a", |network| async move {
+    ///     println!("started as {}", network.local().id());
+    ///     Ok(())
+    /// });
+    /// ```
     #[must_use]
     pub fn host<F>(self, name: &str, app: impl Fn(Network) -> F + 'static) -> Self
     where
@@ -266,8 +322,20 @@ impl Simulation {
         self.host_with(name, |builder| builder, app)
     }
 
-    /// As [`host`](Self::host), with a node configured by `configure`, which is given a builder that has key,
-    /// address and bootstrap peer already.
+    /// Adds a [host](Self::host) whose node is configured by `configure`.
+    ///
+    /// The builder already has its key, address and bootstrap peer.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti_sim::Simulation;
+    ///
+    /// let simulation = Simulation::new(7).host_with(
+    ///     "a",
+    ///     |builder| builder.with_data_dir("data"),
+    ///     |_network| async { Ok(()) },
+    /// );
+    /// ```
     #[must_use]
     pub fn host_with<F>(
         self,
@@ -282,7 +350,17 @@ impl Simulation {
         self.add_network_host(name, true, configure, app)
     }
 
-    /// Adds a host whose application need not return: the run does not wait for it.
+    /// Adds a [host](Self::host) whose application does not have to return, because the run does
+    /// not wait for it.
+    ///
+    /// An error from the application still fails the run.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti_sim::Simulation;
+    ///
+    /// let simulation = Simulation::new(7).service("idle", |_network| std::future::pending());
+    /// ```
     #[must_use]
     pub fn service<F>(self, name: &str, app: impl Fn(Network) -> F + 'static) -> Self
     where
@@ -291,7 +369,7 @@ impl Simulation {
         self.service_with(name, |builder| builder, app)
     }
 
-    /// As [`service`](Self::service), with a node configured by `configure`.
+    /// Adds a [service](Self::service) whose node is configured by `configure`.
     #[must_use]
     pub fn service_with<F>(
         self,
@@ -306,8 +384,10 @@ impl Simulation {
         self.add_network_host(name, false, configure, app)
     }
 
-    /// As [`service_with`](Self::service_with), of an application that is told why its node could not be started, such as
-    /// for a disk that failed meanwhile. Elsewhere that fails the run.
+    /// Adds a [service](Self::service_with) whose application receives the error if its node fails
+    /// to start, for example because of a disk fault.
+    ///
+    /// On all other hosts, such an error fails the run.
     #[must_use]
     pub fn service_with_start_errors<F>(
         self,
@@ -351,7 +431,8 @@ impl Simulation {
         host.is_some_and(|host| host.is_client)
     }
 
-    /// Adds a host without a node: `app` is given the bare runtime, to test what is built on it.
+    /// Adds a host without a node. `app` receives the raw runtime, which allows testing code that
+    /// is built directly on it.
     #[must_use]
     pub fn host_on_runtime<F>(
         mut self,
@@ -373,7 +454,18 @@ impl Simulation {
         self
     }
 
-    /// Draws the run's faults from `plan`, by the seed.
+    /// Sets the plan from which the seed generates the faults of the run.
+    ///
+    /// # Examples
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// use smalti_sim::Simulation;
+    /// use smalti_sim::faults::{Churn, FaultPlan};
+    ///
+    /// let crashes = Churn { every: Duration::from_secs(10), lasts: Duration::from_secs(2) };
+    /// let simulation = Simulation::new(7).faults(FaultPlan::default().with_crashes(crashes));
+    /// ```
     #[must_use]
     pub fn faults(mut self, plan: FaultPlan) -> Self {
         self.plan = plan;
@@ -398,29 +490,37 @@ impl Simulation {
         self.faults(plan)
     }
 
-    /// Until when faults of the plan come and go; by then all is well again, but for the network's
-    /// loss and latency. Default: half of the run's [`duration`](Self::duration).
+    /// Sets the time at which the fault plan ends. The default is half of the
+    /// [`duration`](Self::duration).
+    ///
+    /// By that time, all faults of the plan have been repaired, except for link faults such as
+    /// packet loss and latency.
     #[must_use]
     pub fn faults_until(mut self, until: Duration) -> Self {
         self.faults_until = Some(until);
         self
     }
 
-    /// Lets exactly these faults strike, and none of the plan.
+    /// Injects exactly the faults of `schedule` instead of those of the plan. The script can still
+    /// inject additional faults.
     #[must_use]
     pub fn fault_schedule(mut self, schedule: FaultSchedule) -> Self {
         self.schedule = Some(schedule);
         self
     }
 
-    /// Lets exactly these faults strike, and none that the script asks for: [those of an earlier run](Report::fault_schedule), or some of them.
+    /// Injects exactly the faults of `schedule`, and ignores the faults that the script requests.
+    ///
+    /// Use this method to replay all or some of the [faults of an earlier
+    /// run](Report::fault_schedule).
     #[must_use]
     pub fn with_fault_schedule(mut self, schedule: FaultSchedule) -> Self {
         self.heeds_script = false;
         self.fault_schedule(schedule)
     }
 
-    /// Lets only that happen of the run which is in `reduced`. Faults that the script asks for do not strike: they are in there.
+    /// Restricts the run to `reduced`. The faults that the script requests are ignored, because
+    /// `reduced` already includes them.
     #[must_use]
     pub(crate) fn reduced_to(mut self, reduced: &Reduced) -> Self {
         self.reduced = Some(reduced.clone());
@@ -428,22 +528,42 @@ impl Simulation {
             .with_fault_schedule(reduced.faults.clone())
     }
 
-    /// Lets the run last no longer than this, and than it does anyway.
+    /// Lowers the time limit of the run to `limit`, unless it is already lower.
     #[must_use]
     pub(crate) fn for_at_most(mut self, limit: Duration) -> Self {
         self.duration = self.duration.min(limit);
         self
     }
 
-    /// How long the run may last, in simulated time. Default: 300 s.
+    /// Sets the time limit of the run, in simulated time. The default is 300 s.
+    ///
+    /// The run fails with [`Cause::Timeout`] if a host or the script has not finished by then. A
+    /// run that has only services and no script ends successfully at the limit.
     #[must_use]
     pub const fn duration(mut self, limit: Duration) -> Self {
         self.duration = limit;
         self
     }
 
-    /// Runs `script` beside the hosts, on none of them; the run waits for it to end. It waits by
-    /// [`Control::sleep`] and [`Control::wait_until`] alone: it has no executor of its own.
+    /// Sets a script that runs alongside the hosts and injects faults. The run waits for the script
+    /// to finish.
+    ///
+    /// The script runs on no host and has no executor, so it must wait through [`Control`], for
+    /// example with [`Control::sleep`] or [`Control::wait_until`].
+    ///
+    /// # Examples
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// use smalti_sim::Simulation;
+    ///
+    /// let simulation = Simulation::new(7)
+    ///     .service("a", |_network| std::future::pending())
+    ///     .script(|control| async move {
+    ///         control.sleep(Duration::from_secs(5)).await;
+    ///         control.crash("a");
+    ///     });
+    /// ```
     #[must_use]
     pub fn script<F>(mut self, script: impl Fn(Control) -> F + 'static) -> Self
     where
@@ -453,15 +573,29 @@ impl Simulation {
         self
     }
 
-    /// Names states that matter and are seldom [reached](crate::reached()). [`check`](crate::check()) and campaigns say which of them no seed has reached.
+    /// Declares coverage points, which are important but rare states that the application marks
+    /// with [`reached`](crate::reached()).
+    ///
+    /// [`check`](crate::check()) and campaigns report the points that no seed has reached.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti_sim::Simulation;
+    ///
+    /// let simulation = Simulation::new(7).coverage_points(["a transfer was retried"]);
+    /// ```
     #[must_use]
     pub fn coverage_points(mut self, states: impl IntoIterator<Item = &'static str>) -> Self {
         self.coverage_points.extend(states);
         self
     }
 
-    /// Does not compare what the members of groups hold. By default a run fails where two of them hold different states after the same entries, as their
-    /// snapshots show. Equal states have several forms where a snapshot has the order of a hashed map, or where an application runs in two versions.
+    /// Disables the comparison of states between the members of a group.
+    ///
+    /// By default, a run fails if two members have different snapshots after applying the same
+    /// entries. Disable the check if equal states can have different snapshots, for example because
+    /// a snapshot depends on the order of a hash map, or because two versions of the application
+    /// are running.
     #[must_use]
     pub const fn states_may_differ(mut self) -> Self {
         self.states_may_differ = true;
@@ -476,13 +610,13 @@ impl Simulation {
         self
     }
 
-    /// How many hosts it has.
+    /// Returns the number of hosts.
     #[cfg(feature = "campaign")]
     pub(crate) fn hosts(&self) -> u32 {
         u32::try_from(self.hosts.len()).unwrap_or(u32::MAX)
     }
 
-    /// Keeps the events numbered within `events` as text, in [`Report::trace`].
+    /// Records the events whose numbers are in `events` as text in [`Report::trace`].
     #[must_use]
     pub const fn record_lines(mut self, events: Range<u64>) -> Self {
         self.recorded = events;
@@ -496,13 +630,13 @@ impl Simulation {
             .collect()
     }
 
-    /// What the hosts are called whose nodes have these ids.
+    /// Returns the mapping from initial node ids to host names.
     pub(crate) fn names(&self) -> Names {
         let hosts = self.hosts.iter();
         Names::new(hosts.map(|host| (self.peer_id(&host.name), &*host.name)))
     }
 
-    /// Where a run of it is.
+    /// Returns the probe that reports the progress of a run.
     pub(crate) fn pulse(&self) -> Arc<Pulse> {
         self.pulse.clone()
     }
@@ -523,26 +657,40 @@ impl Simulation {
         self.secret_key(name).peer_id()
     }
 
-    /// Where the host's node listens; `None` for a name that no host has.
+    /// Returns the initial address on which the node of the host listens, or `None` if no host has
+    /// this name.
     #[must_use]
     pub fn address(&self, name: &str) -> Option<SocketAddr> {
         let place = self.hosts.iter().position(|host| &*host.name == name)?;
         Some(socket_address(u32::try_from(place).ok()?))
     }
 
-    /// Runs the simulation, from its beginning, on this thread. It brings its own executors, so it is called
-    /// from plain code, such as a `#[test]`, and never from within a task.
+    /// Runs the simulation from the beginning on the current thread.
+    ///
+    /// The simulation creates its own executors. Call this method from synchronous code, such as a
+    /// `#[test]` function, and never from an async task.
     ///
     /// # Errors
-    /// [`SimulationError`], with the report of what happened until then.
+    /// Returns a [`SimulationError`] if an application fails, a task or the script panics, the time
+    /// limit expires, a host is in a busy loop, the states of a group diverge, or the setup is
+    /// invalid. The error contains the report up to the failure.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti_sim::{Cause, Simulation};
+    ///
+    /// let simulation = Simulation::new(7).host("a", |_network| async { Err("no stock".into()) });
+    /// assert!(matches!(simulation.run().unwrap_err().cause, Cause::App { .. }));
+    /// ```
     pub fn run(&self) -> Result<Report, SimulationError> {
         self.run_recording(self.recorded.clone())
     }
 
-    /// Runs the simulation, and keeps what it leaves on the hosts, for other simulations to [go on from](Self::from_warm_start).
+    /// Runs the simulation and returns the final state of its hosts, from which other simulations
+    /// can [resume](Self::from_warm_start).
     ///
     /// # Errors
-    /// As [`run`](Self::run).
+    /// Fails under the same conditions as [`run`](Self::run).
     pub fn run_to_warm_start(&self) -> Result<WarmStart, SimulationError> {
         Running::start(self, self.recorded.clone())?.run_to_warm_start()
     }
@@ -559,11 +707,18 @@ impl Simulation {
     /// Runs the simulation twice and compares the traces.
     ///
     /// The second run sees any changes that the first run has made to state that the closures of
-    /// the hosts capture. If the test has such state, use [`check`](crate::check()), which builds
-    /// a new simulation for each run.
+    /// the hosts capture. If the test has such state, use [`check`](crate::check()), which builds a
+    /// new simulation for each run.
     ///
     /// # Errors
     /// Fails if the first run fails, or with [`Cause::NotReplayable`] if the traces differ.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti_sim::Simulation;
+    ///
+    /// Simulation::new(7).host("a", |_network| async { Ok(()) }).run_twice().unwrap();
+    /// ```
     pub fn run_twice(&self) -> Result<Report, SimulationError> {
         let first = self.run()?;
         determinism::compare(&first, || self).map(|()| first)
@@ -626,14 +781,14 @@ impl Simulation {
         self
     }
 
-    /// Why it cannot run as it is set up.
+    /// Returns the reason why the setup is invalid, if any.
     pub(super) fn flaw(&self) -> Option<String> {
         #[cfg(feature = "full")]
         if let Some(warm_start) = &self.warm_start
             && (self.over_quic || self.real_stores)
             && !warm_start.has_real_stores()
         {
-            let why = "real stores cannot read those of the warm start: make it `with_real_stores`";
+            let why = "real stores cannot read this warm start; create it with `with_real_stores`";
             return Some(why.to_owned());
         }
         let mut names = BTreeSet::new();
@@ -643,7 +798,7 @@ impl Simulation {
             .find(|host| !names.insert(&host.name))?
             .name;
         Some(format!(
-            "two hosts are called {name:?}: give each a name of its own"
+            "two hosts are named {name:?}; host names must be unique"
         ))
     }
 
@@ -669,7 +824,7 @@ impl Simulation {
     }
 }
 
-/// What is given a node, for a host whose start must not fail.
+/// Wraps `app` so that a failure to start the node fails the application.
 fn give_node<F>(
     app: impl Fn(Network) -> F + 'static,
 ) -> impl Fn(Result<Network, NetworkError>) -> LocalFuture<AppResult> + 'static

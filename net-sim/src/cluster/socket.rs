@@ -1,4 +1,4 @@
-//! A host's UDP socket, through the fault layer.
+//! The UDP socket of a node, which sends its packets through the fault layer.
 
 use std::net::SocketAddr;
 use std::task::{Context, Poll, Waker};
@@ -20,7 +20,7 @@ pub(super) struct Socket {
 }
 
 impl Socket {
-    /// Opens the first of `addresses` whose port is free; none given, any free port.
+    /// Binds the first of `addresses` whose port is free, or any free port if `addresses` is empty.
     pub(super) fn bind_first(
         run: &Run,
         life: Life,
@@ -45,7 +45,7 @@ impl Socket {
             }),
             None => Err(BindError::Address {
                 address: wanted[wanted.len() - 1],
-                reason: "the port is taken".into(),
+                reason: "address in use".into(),
             }),
         }
     }
@@ -54,7 +54,7 @@ impl Socket {
         self.port
     }
 
-    /// Sends a packet, which the network may lose, double, delay or change.
+    /// Sends a packet, which the network may lose, duplicate, delay or corrupt.
     pub(super) fn send(&self, to: SocketAddr, bytes: Bytes) {
         let readers = {
             let mut state = self.run.lock();
@@ -75,7 +75,7 @@ impl Socket {
         readers.into_iter().flatten().for_each(Waker::wake);
     }
 
-    /// The next packet that has arrived, and where from.
+    /// Returns the next packet that has arrived, with its source address.
     pub(super) fn receive(&self) -> Option<(SocketAddr, Bytes)> {
         let mut state = self.run.lock();
         let (now, node) = (state.sim_time(self.life), self.life.node);
@@ -89,7 +89,7 @@ impl Socket {
         Some((from, packet))
     }
 
-    /// Completes when a packet has arrived, or the host's clock shows `deadline`.
+    /// Returns `Ready` when a packet has arrived or the clock of the host reaches `deadline`.
     pub(super) fn poll_readable_until(&self, cx: &mut Context<'_>, deadline: Instant) -> Poll<()> {
         let mut state = self.run.lock();
         let deadline = match deadline {
@@ -113,7 +113,8 @@ pub(super) struct Route {
 impl RunState {
     /// Passes a packet of `len` bytes through the fault layer and the NATs, and traces it.
     ///
-    /// Returns `None` if the sender has crashed, no host has the address, or a NAT drops the packet.
+    /// Returns `None` if the sender has crashed, no host has the address, or a NAT drops the
+    /// packet.
     pub(super) fn route(
         &mut self,
         sender: Life,
@@ -162,11 +163,12 @@ impl Drop for Socket {
     }
 }
 
-/// The packet with one byte changed: at this place, as a number to be taken modulo the length, and by so much.
+/// Returns a copy of the packet in which the byte at `place`, modulo the length, is XORed with
+/// `by`.
 fn changed(bytes: &Bytes, (place, by): (u64, u8)) -> Bytes {
     let mut changed = BytesMut::from(&bytes[..]);
     if !changed.is_empty() {
-        // Below the length, which is a `usize`.
+        // The remainder is below the length, so it fits in a `usize`.
         let place = (place % changed.len() as u64) as usize;
         changed[place] ^= by;
     }

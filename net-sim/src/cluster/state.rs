@@ -1,4 +1,4 @@
-//! What one run knows: its hosts, its faults, its trace.
+//! The shared state of a run: its hosts, faults and trace.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -30,16 +30,17 @@ use crate::time::{NodeClock, SimTime};
 use crate::trace::{EventKind, Trace, digest};
 use crate::{Coverage, NodeIndex};
 
-/// The state of a run, shared by its hosts; all of them run on one thread, one after the other.
+/// A handle to the state of a run. All hosts share the state and run in turn on one thread.
 #[derive(Clone)]
 pub(crate) struct Run(Arc<Mutex<RunState>>);
 
 pub(crate) struct RunState {
-    /// The beginning of the present step.
+    /// The start of the current step.
     pub(super) now: SimTime,
     /// The length of the current step.
     pub(super) step: Duration,
-    /// When the running host's step began, by the clock of its executor. None while no host runs.
+    /// The start of the running host's step, on the clock of its executor. `None` if no host is
+    /// running.
     pub(super) stepped_at: Option<Reading>,
     pub(super) streams: Streams,
     pub(super) variation: Variation,
@@ -50,9 +51,9 @@ pub(crate) struct RunState {
     pub(super) faults: FaultLayer,
     pub(super) trace: Trace,
     pub(super) hosts: Vec<HostState>,
-    /// The hosts behind names that are not their own.
+    /// The DNS names that were set with `Control::point_dns`.
     pub(super) names: BTreeMap<String, NodeIndex>,
-    /// Faults that the script has asked for and that have not struck yet.
+    /// The faults that the script has requested and that have not been injected yet.
     pub(super) asked: Vec<Fault>,
     /// The deployments, by name.
     pub(super) fleets: BTreeMap<Arc<str>, Fleet>,
@@ -60,38 +61,38 @@ pub(crate) struct RunState {
     pub(super) orders: Vec<(NodeIndex, Order)>,
     pub(super) recorded: Vec<FaultEvent>,
     pub(super) effects: Effects,
-    /// What the members of groups hold.
+    /// Compares the states of group members.
     pub(super) agreement: Agreement,
     pub(super) observations: Observations,
     pub(super) operations: Operations,
-    /// Whether hosts can find each other without an address, and what they show then.
+    /// Whether hosts use local discovery. `shown` contains their announcements.
     pub(super) are_near: bool,
     pub(super) shown: BTreeMap<NodeIndex, Shown>,
-    /// The routers of hosts that have one.
+    /// The NAT of each host that has one.
     pub(super) routers: BTreeMap<NodeIndex, Router>,
     pub(crate) coverage: Coverage,
-    /// What applications have asked of rare things.
+    /// The `buggify` points that applications have called.
     pub(super) points: BTreeMap<&'static str, Point>,
-    /// The run has ended, and nothing more belongs to it.
+    /// Whether the run has ended.
     pub(super) is_over: bool,
-    /// Whether nodes speak QUIC with each other, instead of the transport of [`link`](crate::link).
+    /// Whether nodes use the production QUIC stack instead of the [`link`](crate::link) transport.
     #[cfg(feature = "full")]
     pub(super) over_quic: bool,
-    /// Whether their stores are on files of the simulated disks.
+    /// Whether nodes use the production store on the simulated disk.
     #[cfg(feature = "full")]
     pub(super) real_stores: bool,
-    /// What cryptography draws from.
+    /// The random streams for cryptography.
     #[cfg(feature = "full")]
     pub(super) secrets: super::full::Secrets,
 }
 
 pub(super) struct HostState {
     pub(super) name: Arc<str>,
-    /// How often the host has been started again.
+    /// The number of times that the host has restarted.
     pub(super) life: u32,
-    /// Nothing that this life does from now on takes effect.
+    /// Whether the host is down, in which case the actions of this boot have no effect.
     pub(super) fenced: bool,
-    /// The node restarts with its first key, which is configured or stored on the disk.
+    /// Whether the node restarts with its first key, which is configured or stored on the disk.
     pub(super) retains_key: bool,
     /// Set if the host belongs to a deployment.
     pub(super) replica: Option<ReplicaState>,
@@ -99,32 +100,32 @@ pub(super) struct HostState {
     pub(super) processor: Processor,
     pub(super) clock: NodeClock,
     pub(super) disk: HostDisk,
-    /// In packets, in all of its lives.
+    /// The number of bytes sent in all boots.
     pub(super) bytes_sent: u64,
-    /// How often the disk has failed in the present life, by what was done then.
+    /// The number of disk failures in the current boot, by the name of the blocking job.
     pub(super) failed_work: BTreeMap<&'static str, u64>,
     pub(super) executor: Option<tokio::runtime::Id>,
-    /// Whether the run waits for its application to end.
+    /// Whether the run waits for the application to return.
     pub(super) awaited: bool,
     pub(super) finished: bool,
     pub(super) error: Option<Box<dyn std::error::Error + Send + Sync>>,
-    /// When a task of the host was polled last, and how often at that moment.
+    /// The time of the last task poll, and the number of polls at that time.
     polled: (SimTime, u32),
-    /// Its tasks keep each other busy, so that no time passes any more.
+    /// Whether the tasks are in a busy loop that prevents time from advancing.
     pub(super) spins: bool,
     seeds: BTreeMap<String, u32>,
 }
 
-/// So often tasks of a host are polled at one moment at most: no application does so much without waiting.
+/// The maximum number of task polls on a host at one instant. Only a busy loop exceeds this limit.
 const POLLS_MAX: u32 = 100_000;
 
 impl HostState {
-    /// Whether the run still waits for its application to end.
+    /// Returns whether the run is still waiting for the application to return.
     pub(super) const fn is_waited_for(&self) -> bool {
         self.awaited && !self.finished
     }
 
-    /// Notes that a task is polled. Gives whether that is of use: not where the host's tasks wait for the time without letting it pass.
+    /// Counts a task poll. Returns `false` if the host is in a busy loop.
     pub(super) fn may_poll(&mut self, now: SimTime) -> bool {
         let (at, polls) = &mut self.polled;
         if *at != now {
@@ -165,12 +166,13 @@ impl Run {
         Self(Arc::new(Mutex::new(state)))
     }
 
-    /// A panic while the lock was held has failed the run; what it left is good enough for the report.
+    /// Locks the state and ignores poisoning. A panic has already failed the run, and the state is
+    /// still sufficient for the report.
     pub(crate) fn lock(&self) -> MutexGuard<'_, RunState> {
         self.0.lock().ignore_poison()
     }
 
-    /// The same, unless somebody has it locked.
+    /// Locks the state, or returns `None` if it is already locked.
     pub(super) fn try_lock(&self) -> Option<MutexGuard<'_, RunState>> {
         self.0.try_lock().ok()
     }
@@ -185,7 +187,7 @@ impl RunState {
         &mut self.hosts[node.0 as usize]
     }
 
-    /// The host that is found under `name`.
+    /// Returns the host to which the DNS name `name` resolves.
     pub(super) fn named(&self, name: &str) -> Option<NodeIndex> {
         if let Some(node) = self.names.get(name) {
             return Some(*node);
@@ -200,22 +202,22 @@ impl RunState {
         Life { node, life }
     }
 
-    /// Whether what `life` of the host does takes effect.
+    /// Returns whether `life` is the current boot of its host and has not crashed.
     pub(super) fn is_live(&self, life: Life) -> bool {
         let host = self.host(life.node);
         host.life == life.life && !host.fenced
     }
 
-    /// The present, as finely as the running host's timers go.
+    /// Returns the simulated time for `life`, at the timer resolution of the running host.
     pub(super) fn sim_time(&self, life: Life) -> SimTime {
-        // A host that is being torn down has no clock any more.
+        // A crashed host has no executor clock while its tasks are being dropped.
         if !self.is_live(life) {
             return self.now;
         }
         self.time_here()
     }
 
-    /// The present, as finely as the timers go of the host that is running.
+    /// Returns the simulated time at the timer resolution of the running host.
     pub(super) fn time_here(&self) -> SimTime {
         if let Some(present) = Present::get() {
             return present;
@@ -230,7 +232,8 @@ impl RunState {
         self.host(life.node).clock.monotonic(self.sim_time(life))
     }
 
-    /// A seed that follows from the run's, the host, its life, the label and how often it was asked for.
+    /// Returns a seed that is derived from the run's seed, the host, its boot, `label` and the
+    /// number of previous calls with that label.
     pub(super) fn draw_seed(&mut self, life: Life, label: &str) -> [u8; 32] {
         let host = self.host_mut(life.node);
         let count = host.seeds.entry(label.to_owned()).or_default();
@@ -262,7 +265,7 @@ impl RunState {
         };
         self.trace
             .record(now, node, EventKind::Start, u64::from(life.life), || {
-                format!("life {}", life.life)
+                format!("boot {}", life.life)
             });
         life
     }
@@ -285,7 +288,7 @@ impl RunState {
     }
 }
 
-/// One life of one host: from its start to its crash.
+/// Identifies one boot of a host, which lasts from a start to the next crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Life {
     pub(super) node: NodeIndex,

@@ -1,4 +1,4 @@
-//! The timers of a host that does without tokio's.
+//! The timers of a host that runs without tokio's timers.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -9,18 +9,19 @@ use smalti_base::sync::IgnorePoison;
 
 use crate::time::SimTime;
 
-/// Timers count whole milliseconds, as tokio's do.
+/// The timer resolution, which is one millisecond as in tokio.
 const TICK_NANOS: u64 = 1_000_000;
 
 thread_local! {
     static ENTERED: RefCell<Option<Timers>> = const { RefCell::new(None) };
 }
 
-/// The timers of one life of a host. Clones are the same timers.
+/// The timers of one boot of a host. Clones share the same timers.
 #[derive(Clone, Default)]
 pub(super) struct Timers(Arc<Mutex<Queue>>);
 
-/// When a timer is due, and its number: those of one millisecond go off in the order in which they were made.
+/// The deadline and the sequence number of a timer. Timers with the same deadline fire in the order
+/// of their creation.
 type Key = (SimTime, u64);
 
 #[derive(Default)]
@@ -30,12 +31,12 @@ struct Queue {
 }
 
 impl Timers {
-    /// Timers that are made on this thread belong to these, until the result is dropped.
+    /// Registers timers that are created on this thread with `self`, until the guard is dropped.
     pub(super) fn enter(&self) -> Entered {
         Entered(ENTERED.replace(Some(self.clone())))
     }
 
-    /// When the next timer is due, if that is before `end`.
+    /// Returns the earliest deadline if it is before `end`.
     pub(super) fn next_before(&self, end: SimTime) -> Option<SimTime> {
         let queue = self.lock();
         let ((due, _), _) = queue.waiting.first_key_value()?;
@@ -44,7 +45,7 @@ impl Timers {
 
     /// Wakes the tasks whose timers are due by `now`.
     pub(super) fn set_off(&self, now: SimTime) {
-        // Not under the lock: a waker may do anything.
+        // Wake outside the lock, because a waker can run arbitrary code.
         while let Some(waker) = self.take_due(now) {
             waker.wake();
         }
@@ -61,7 +62,7 @@ impl Timers {
     }
 }
 
-/// Holds the timers that were entered before.
+/// A guard that restores the previously entered timers.
 pub(super) struct Entered(Option<Timers>);
 
 impl Drop for Entered {
@@ -70,14 +71,15 @@ impl Drop for Entered {
     }
 }
 
-/// One of a host's [`Timers`]. It wakes nobody once it is dropped.
+/// One of the [`Timers`] of a host. Dropping the timer cancels it.
 pub(super) struct Timer {
     timers: Timers,
     key: Key,
 }
 
 impl Timer {
-    /// A timer of the host that is running, not set yet. `None` where that host has tokio's.
+    /// Creates an unarmed timer on the running host. Returns `None` if the host uses tokio's
+    /// timers.
     pub(super) fn of_this_host() -> Option<Self> {
         let timers = ENTERED.with_borrow(Clone::clone)?;
         let number = {
@@ -89,7 +91,7 @@ impl Timer {
         Some(Self { timers, key })
     }
 
-    /// Wakes this task at `at`, and not when it was set for before.
+    /// Arms the timer to wake `task` at `at`, replacing any previous deadline.
     pub(super) fn set(&mut self, at: SimTime, task: &Waker) {
         let (waiting, key) = (&mut self.timers.lock().waiting, (tick(at), self.key.1));
         if key != self.key {
@@ -99,7 +101,7 @@ impl Timer {
         known.clone_from(task);
     }
 
-    /// Wakes the same task at `at` instead, unless it has gone off.
+    /// Moves the deadline to `at`, unless the timer has already fired.
     pub(super) fn move_to(&mut self, at: SimTime) {
         let waiting = &mut self.timers.lock().waiting;
         if let Some(task) = waiting.remove(&self.key) {
@@ -115,7 +117,7 @@ impl Drop for Timer {
     }
 }
 
-/// The first whole millisecond that is not before `at`.
+/// Rounds `at` up to a whole millisecond.
 fn tick(at: SimTime) -> SimTime {
     let nanos = at.as_nanos().checked_next_multiple_of(TICK_NANOS);
     nanos.map_or(SimTime::NEVER, SimTime::from_nanos)
@@ -127,7 +129,7 @@ mod tests {
 
     use super::*;
 
-    /// A task that writes its name down when it is woken.
+    /// A waker that records its name when it is woken.
     struct Task(char, Arc<Mutex<String>>);
 
     impl Wake for Task {

@@ -1,8 +1,8 @@
 //! Derives the settings of a run from its seed.
 //!
-//! The production defaults suit millions of operations, so a test with a few hundred would never take
-//! a snapshot, compact a log or fill a queue. FoundationDB varies its settings for the same reason
-//! (Zhou et al., SIGMOD 2021, section 4).
+//! The production defaults suit millions of operations, so a test with a few hundred would never
+//! take a snapshot, compact a log or fill a queue. FoundationDB varies its settings for the same
+//! reason (Zhou et al., SIGMOD 2021, section 4).
 
 use std::time::Duration;
 

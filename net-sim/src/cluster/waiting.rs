@@ -1,4 +1,4 @@
-//! Waiting by the time of the run, for the code of tests.
+//! Sleeps and timeouts in simulated time, for test code.
 
 use std::future::{Future, poll_fn};
 use std::time::Duration;
@@ -8,22 +8,47 @@ use tokio::task::coop::cooperative;
 use super::alarm::Alarm;
 use super::current::now;
 
-/// Completes once `duration` has passed since this call, at the next whole millisecond. Cancellation safe.
+/// Waits until `duration` has passed since this call, rounded up to a whole millisecond.
 ///
-/// It is for tests that run on a host, also [without tokio's timers](super::Simulation::without_tokio_timers). It counts the time of the run, which no
-/// fault of a clock changes. An application that runs in production too waits by [`Network::clock`](smalti_core::Network::clock), and a script by
+/// This function is for test code that runs on a host, and also works [without tokio's
+/// timers](super::Simulation::without_tokio_timers). It measures the global simulated time, which
+/// clock faults do not affect. Code that also runs in production should use
+/// [`Network::clock`](smalti_core::Network::clock), and a script should use
 /// [`Control::sleep`](super::Control::sleep).
 ///
 /// # Panics
-/// Where it is awaited on no host.
+/// Panics if the future is awaited outside a host.
+///
+/// # Cancel safety
+/// The future is cancel safe.
+///
+/// # Examples
+/// ```
+/// use std::time::Duration;
+///
+/// use smalti_sim::{Simulation, sleep};
+///
+/// let simulation = Simulation::new(7).host("a", |_network| async {
+///     sleep(Duration::from_secs(10)).await;
+///     Ok(())
+/// });
+/// simulation.run().unwrap();
+/// ```
 pub fn sleep(duration: Duration) -> impl Future<Output = ()> + Send + Unpin + use<> {
     let (until, mut alarm) = (now() + duration, Alarm::default());
-    // A loop of sleeps that take no time yields now and then, and so is found to spin.
+    // Cooperative scheduling makes a loop of zero-length sleeps yield, so that the busy loop is
+    // detected.
     cooperative(poll_fn(move |cx| alarm.poll_at(cx, now(), until)))
 }
 
-/// The output of `future`, or `None` once `limit` has passed, as [`sleep`] counts it: the future is dropped then.
+/// Returns the output of `future`, or `None` if `limit` expires first.
 ///
+/// The limit is measured as in [`sleep`].
+///
+/// # Cancel safety
+/// `future` is dropped when the limit expires, so this function is only as cancel safe as `future`.
+///
+/// # Examples
 /// ```
 /// use std::time::Duration;
 /// use smalti_sim::{Simulation, timeout};

@@ -1,4 +1,4 @@
-//! What a run leaves on its hosts, for many other runs to begin with.
+//! Warm starts, which let many runs resume from the final state of one run.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,20 +11,25 @@ use super::stores::DiskImage;
 use crate::time::{EPOCH, NodeClock, SimTime};
 
 /// The final state of a run's hosts: their disks, the keys on those disks, and their wall clocks.
+///
 /// Any number of seeds can resume from this state, on any thread, without repeating the run.
 /// Cloning is cheap.
 ///
-/// The hosts have lost their power, all in the same instant. What they had made durable is there, such as a [durable](smalti_core::groups::Storage::Durable)
-/// group or collection. What they had in memory is not, since running tasks cannot be copied: applications start from their beginning.
+/// The state is captured as if all hosts had lost power at the same instant. It contains durable
+/// data, such as a [durable](smalti_core::groups::Storage::Durable) group or collection. It does
+/// not contain memory, because running tasks cannot be copied, so applications start from the
+/// beginning.
 ///
+/// # Examples
 /// ```
-/// use smalti_core::collections::{CollectionConfig, Map, Writer};
-/// use smalti_core::groups::Storage;
-/// use smalti_core::{Network, NetworkBuilder};
-/// use smalti_core::unique_id;
+/// use smalti::collections::{CollectionConfig, Map, Writer};
+/// use smalti::groups::Storage;
+/// use smalti::{Network, NetworkBuilder, unique_id};
 /// use smalti_sim::{Simulation, check};
 ///
-/// async fn open(network: &Network) -> Result<Writer<Map<u32, u32>>, Box<dyn std::error::Error + Send + Sync>> {
+/// type Error = Box<dyn std::error::Error + Send + Sync>;
+///
+/// async fn open(network: &Network) -> Result<Writer<Map<u32, u32>>, Error> {
 ///     let durable = CollectionConfig::default().with_storage(Storage::Durable);
 ///     Ok(Map::builder(network, unique_id!("accounts"))
 ///         .with_config(durable)
@@ -55,21 +60,21 @@ struct Left {
     network: NetworkId,
     #[cfg(feature = "full")]
     has_real_stores: bool,
-    /// A clock that has been right all along, for hosts that are new.
+    /// A clock without drift or jumps, for hosts that are added later.
     clock: NodeClock,
     hosts: BTreeMap<Arc<str>, Host>,
 }
 
 struct Host {
     key: SecretKey,
-    /// The life that it goes on with.
+    /// The boot number with which the host resumes.
     life: u32,
     clock: NodeClock,
     disk: DiskImage,
 }
 
 impl WarmStart {
-    /// What is left of a run whose hosts have crashed.
+    /// Captures the state of a run whose hosts have all crashed.
     pub(super) fn left_by(simulation: &Simulation, state: &RunState) -> Self {
         let host = |host: &HostState| Host {
             key: simulation.secret_key(&host.name),
@@ -89,7 +94,7 @@ impl WarmStart {
         }))
     }
 
-    /// Gives a host of a new run what the host of that name has left.
+    /// Restores the saved state of the host with the same name, if there is one.
     pub(super) fn restore(&self, host: &mut HostState) {
         let Some(left) = self.0.hosts.get(&host.name) else {
             host.clock = self.0.clock.clone();
@@ -100,7 +105,7 @@ impl WarmStart {
         host.disk.restore(&left.disk);
     }
 
-    /// The key of the host, where it has taken part.
+    /// Returns the key of the host, if the host is part of the warm start.
     pub(super) fn key_of(&self, name: &str) -> Option<SecretKey> {
         self.0.hosts.get(name).map(|host| host.key.clone())
     }
@@ -122,7 +127,7 @@ impl std::fmt::Debug for WarmStart {
     }
 }
 
-/// A clock that shows at the beginning of a run the time of day that `clock` shows at `now`.
+/// Returns a clock whose wall time at the start of a run equals the wall time of `clock` at `now`.
 fn going_on(clock: &NodeClock, now: SimTime) -> NodeClock {
     let [shown, first] = [clock.wall(now), EPOCH].map(|time| time.as_micros().cast_signed());
     let mut clock = NodeClock::new();

@@ -1,7 +1,7 @@
-//! The packets that are on their way, and the ports that they are for.
+//! Packets in flight, queued by destination port.
 //!
-//! When a packet arrives is decided as it is sent. A crash of the sender does not touch packets that are on their way, and a partition
-//! touches those alone that are sent under it. What arrives while nobody has the port open is lost.
+//! The arrival time of a packet is determined when the packet is sent. A later partition or a crash
+//! of the sender does not affect it. A packet is lost if its port is closed when it arrives.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -13,9 +13,9 @@ use super::alarm::Alarm;
 use crate::NodeIndex;
 use crate::time::SimTime;
 
-/// Packets on their way to one port, at most.
+/// The maximum number of packets in flight to one port.
 const ON_THEIR_WAY_MAX: usize = 65_536;
-/// The first port that is given to whoever does not ask for one.
+/// The first ephemeral port.
 const FREE_PORTS: u16 = 49_152;
 
 /// A port of a host.
@@ -26,32 +26,34 @@ pub(super) struct Wire {
     ports: BTreeMap<PortOf, Port>,
 }
 
-/// A port that somebody has, or had, open.
+/// A port that is open or has been open.
 #[derive(Default)]
 struct Port {
     is_open: bool,
-    /// By their arrival, and then as they were sent.
+    /// The packets, sorted by arrival time and then by send order.
     packets: VecDeque<(SimTime, (SocketAddr, Bytes))>,
-    /// Wakes the task that waits for the next packet. Senders set it, so that the task need not run for that.
+    /// Wakes the task that waits for the next packet. Senders adjust the alarm, so that the task
+    /// does not have to run to do so.
     alarm: Alarm,
-    /// That task, while the alarm is not set.
+    /// The waker of that task while the alarm is not armed.
     reader: Option<Waker>,
 }
 
 impl Port {
-    /// Drops what has arrived by now.
+    /// Discards the packets that have arrived by `now`.
     fn lose(&mut self, now: SimTime) {
         self.packets.drain(..self.arrived_by(now));
     }
 
-    /// How many packets have arrived by then.
+    /// Returns the number of packets that have arrived by `time`.
     fn arrived_by(&self, time: SimTime) -> usize {
         self.packets.partition_point(|(at, _)| *at <= time)
     }
 }
 
 impl Wire {
-    /// Opens a port of a host, or a free one for zero; `None` where somebody has it open.
+    /// Opens a port of a host, or an ephemeral port if `port` is zero. Returns `None` if the port
+    /// is in use.
     pub(super) fn open(&mut self, node: NodeIndex, port: u16, now: SimTime) -> Option<u16> {
         let is_free = |port: &u16| !self.ports.get(&(node, *port)).is_some_and(|it| it.is_open);
         let port = match port {
@@ -70,7 +72,8 @@ impl Wire {
         }
     }
 
-    /// Sends a packet that arrives at `at`. Gives the task that is to learn of it, which waits without an alarm.
+    /// Queues a packet that arrives at `at`. Returns the waker of the reader if the reader is
+    /// waiting without an armed alarm.
     pub(super) fn send(
         &mut self,
         now: SimTime,
@@ -91,14 +94,15 @@ impl Wire {
         port.reader.take()
     }
 
-    /// The next packet that has arrived, and where from.
+    /// Returns the next packet that has arrived, with its source address.
     pub(super) fn receive(&mut self, port: PortOf, now: SimTime) -> Option<(SocketAddr, Bytes)> {
         let packets = &mut self.ports.get_mut(&port)?.packets;
         packets.front().filter(|(at, _)| *at <= now)?;
         packets.pop_front().map(|(_, packet)| packet)
     }
 
-    /// Completes when a packet has arrived, or at `deadline`. The host that has the port open calls this.
+    /// Returns `Ready` when a packet has arrived or `deadline` is reached. Only the host that owns
+    /// the port may call this method.
     pub(super) fn poll_arrival(
         &mut self,
         cx: &mut Context<'_>,

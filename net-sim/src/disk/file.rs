@@ -1,13 +1,13 @@
-//! One file: what is durable, what the host sees, and what lies between.
+//! A simulated file, with its durable contents and its unsynced changes.
 
 use rand::Rng;
 
 use crate::rng::{MILLION, below, chance};
 
-/// The place of an operation among all that have changed a disk.
+/// The sequence number of an operation among all operations that have modified a disk.
 pub(crate) type Place = u64;
 
-/// A change that no sync has made durable.
+/// A change that has not been synced.
 #[derive(Clone, Debug)]
 enum Change {
     Write { offset: u64, bytes: Vec<u8> },
@@ -18,19 +18,20 @@ enum Change {
 #[derive(Debug, Default)]
 pub(super) struct FileState {
     durable: Vec<u8>,
-    /// Durable bytes and changes: what reads return.
+    /// The contents that reads return, which include the unsynced changes.
     seen: Vec<u8>,
-    /// In the order in which they were made.
+    /// The unsynced changes, in the order in which they were issued.
     changes: Vec<(Place, Change)>,
-    /// Syncs that are not known to have ended, and how many of the changes each covers.
+    /// The syncs that have not completed, and the number of changes that each one covers.
     syncs: Vec<(Place, usize)>,
 }
 
-/// Which changes survive a crash.
+/// Selects the changes that survive a crash.
 enum Survival {
-    /// Each sector of each by itself, so often in a million.
+    /// Each sector survives independently with this probability, in parts per million.
     Sectors(u32),
-    /// Those before this one, and its first so many bytes.
+    /// All changes before this index survive, as does this number of bytes of the change at the
+    /// index.
     Prefix(usize, u64),
 }
 
@@ -67,12 +68,13 @@ impl FileState {
         self.changes.push((place, Change::Length(len)));
     }
 
-    /// All changes are durable once this sync has [ended](Self::end_syncs).
+    /// Starts a sync. All current changes are durable once the sync has
+    /// [completed](Self::end_syncs).
     pub(super) fn sync(&mut self, place: Place) {
         self.syncs.push((place, self.changes.len()));
     }
 
-    /// The syncs up to this place have ended.
+    /// Completes all syncs up to the sequence number `through`.
     pub(super) fn end_syncs(&mut self, through: Place) {
         let ended = self.syncs.partition_point(|(place, _)| *place <= through);
         let Some((_, covered)) = self.syncs.drain(..ended).next_back() else {
@@ -86,14 +88,14 @@ impl FileState {
         }
     }
 
-    /// A sync that fails: some of the changes become durable, the others never will.
+    /// Simulates a failed sync. Some of the changes become durable, and the others never will.
     pub(super) fn fail_sync(&mut self, rng: &mut impl Rng, sector_len: u32) {
         let changes = self.changes.drain(..).map(|(_, change)| change).collect();
         survive(&mut self.durable, changes, rng, sector_len);
     }
 
-    /// The power goes off when all up to this place had been asked for, and nothing after it. Gives how many
-    /// changes were lost, whole or in part.
+    /// Simulates a power loss just after the operation `at` was issued. Returns the number of
+    /// changes that were completely or partly lost.
     pub(super) fn crash(&mut self, at: Place, rng: &mut impl Rng, sector_len: u32) -> u64 {
         self.end_syncs(at);
         self.syncs.clear();
@@ -105,7 +107,8 @@ impl FileState {
         before - whole
     }
 
-    /// Flips a bit of the durable bytes, and of what is seen where that is the same byte.
+    /// Flips a bit in the durable contents. Reads also see the flip, unless an unsynced change has
+    /// overwritten that byte.
     pub(super) fn flip(&mut self, bit: u64) {
         let (at, mask) = ((bit / 8) as usize, 1 << (bit % 8));
         let Some(durable) = self.durable.get_mut(at) else {
@@ -128,7 +131,7 @@ impl Change {
         }
     }
 
-    /// How many bytes a tear may cut off.
+    /// Returns the number of bytes that a torn write can lose.
     fn len(&self) -> u64 {
         match self {
             Self::Write { bytes, .. } => bytes.len() as u64,
@@ -136,7 +139,7 @@ impl Change {
         }
     }
 
-    /// Its parts that are written whole or not at all, cut at the disk's sectors.
+    /// Splits the change at sector boundaries into parts that are written atomically.
     fn sectors(self, sector_len: u32) -> Vec<Self> {
         let Self::Write { mut offset, bytes } = self else {
             return vec![self];
@@ -158,7 +161,8 @@ impl Change {
     }
 }
 
-/// Carries out what chance lets survive of the changes. Gives how many have survived as a whole.
+/// Applies a random subset of the changes, and returns the number of changes that survived
+/// completely.
 fn survive(
     durable: &mut Vec<u8>,
     changes: Vec<Change>,
@@ -180,8 +184,8 @@ fn survive(
     let mut whole = 0;
     for (number, change) in changes.into_iter().enumerate() {
         let mut is_whole = true;
-        // A cache writes the sectors back in any order, but of one sector never an older version over a
-        // newer one: carried out in order, each by chance, they give every such outcome.
+        // A cache writes sectors back in any order, but never overwrites a sector with an older
+        // version. Applying a random subset in order produces every such outcome.
         for (place, sector) in change.sectors(sector_len).into_iter().enumerate() {
             let survives = match survival {
                 Survival::Sectors(ppm) => chance(rng, ppm),

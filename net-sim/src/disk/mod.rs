@@ -1,17 +1,27 @@
-//! A simulated disk: what is not synced may be lost or torn, and what is may rot.
+//! A simulated disk with lost writes, torn writes, I/O errors and corruption.
 //!
-//! A [`SimDisk`] is the disk of one host and outlives it. Each life of the host has a [`Mount`] of it, which
-//! implements [`Disk`](smalti_core::runtime::Disk); a crash ends that life's mount and leaves on the disk what was durable, and of the
-//! rest what chance lets through: any subset of sectors, a prefix with its last write torn, all or nothing.
-//! Directory operations are durable once they have returned, as the trait demands.
+//! A [`SimDisk`] belongs to one host and persists across its boots. Each boot accesses the disk
+//! through a [`Mount`], which implements [`Disk`](smalti_core::runtime::Disk). See [`SimDisk`] for
+//! an example.
 //!
-//! All calls are done at once, and cost simulated [time](SimDisk::take_cost). On the disk of a host of a
-//! [`Simulation`](crate::Simulation) a crash that comes before that time is over falls between any two of the
-//! calls. Elsewhere a sync has ended when it returns.
+//! # Crashes
 //!
-//! What may go wrong, beside crashes, is in [`DiskFaults`]. A sync that fails leaves an unknown part durable
-//! and forgets the rest, as Linux does: reads go on returning it and the next sync succeeds, yet it is gone
-//! after a crash (Rebello et al., Can Applications Recover from fsync Failures?, ATC 2020).
+//! A crash invalidates the mount and retains all durable data. Of the unsynced data, the disk
+//! retains everything, nothing, a random subset of the sectors, or a prefix whose last write is
+//! torn. Directory operations are durable once they return, as the trait requires.
+//!
+//! # Timing
+//!
+//! All calls return immediately and accumulate a [cost](SimDisk::take_cost) in simulated time. In a
+//! [`Simulation`](crate::Simulation), a crash before that time has passed can fall between any two
+//! of the pending calls. On a standalone disk, a sync is complete when it returns.
+//!
+//! # Other faults
+//!
+//! [`DiskFaults`] configures I/O errors, capacity and latency. As on Linux, a failed sync makes an
+//! unknown part of the data durable and never writes the rest. Reads still return that data and the
+//! next sync succeeds, but the data is lost in a crash (Rebello et al., Can Applications Recover
+//! from fsync Failures?, ATC 2020).
 
 mod file;
 mod mount;
@@ -31,24 +41,33 @@ pub(crate) use self::file::Place;
 pub use self::mount::Mount;
 use crate::rng::{self, Streams};
 
-/// What goes wrong on a disk, and how slow it is.
+/// The error rates, capacity and latency of a disk.
+///
+/// # Examples
+/// ```
+/// use smalti_sim::disk::{DiskFaults, SimDisk};
+/// use smalti_sim::rng::Streams;
+///
+/// let disk = SimDisk::new(&Streams::new(7));
+/// disk.set_faults(DiskFaults::default().with_sync_error_ppm(1_000).with_sector_len(4_096));
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DiskFaults {
-    /// How many reads in a million fail.
+    /// The probability that a read fails, in parts per million.
     pub read_error_ppm: u32,
-    /// How many writes, changes of length and directory operations in a million fail. A write that fails
-    /// may have been carried out in part.
+    /// The probability that a write, a length change or a directory operation fails, in parts per
+    /// million. A failed write may have been partly applied.
     pub write_error_ppm: u32,
-    /// How many syncs in a million fail.
+    /// The probability that a sync fails, in parts per million.
     pub sync_error_ppm: u32,
-    /// So many bytes fit on the disk, over all files.
+    /// The maximum total size of all files in bytes, or `None` for no limit.
     pub capacity_bytes: Option<u64>,
-    /// What is written whole or not at all, in bytes: 512 or 4,096 on real disks. At least 1.
+    /// The size of an atomic write in bytes, which is 512 or 4,096 on real disks. The minimum is 1.
     pub sector_len: u32,
-    /// The least and the most that a read or write takes.
+    /// The minimum and maximum latency of a read or write.
     pub access: (Duration, Duration),
-    /// The least and the most that a sync takes.
+    /// The minimum and maximum latency of a sync.
     pub sync: (Duration, Duration),
 }
 
@@ -65,8 +84,8 @@ impl DiskFaults {
 }
 
 impl Default for DiskFaults {
-    /// None, on a disk with sectors of 512 bytes that answers in 10 to 100 microseconds and syncs in 100 to
-    /// 2,000.
+    /// Returns a disk without faults, with 512-byte sectors, an access latency of 10 to 100 µs and
+    /// a sync latency of 100 to 2,000 µs.
     fn default() -> Self {
         let micros = |low, high| (Duration::from_micros(low), Duration::from_micros(high));
         Self {
@@ -81,33 +100,35 @@ impl Default for DiskFaults {
     }
 }
 
-/// How often what was done, failures included.
+/// The number of disk operations of each kind, including failed operations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskCounts {
-    /// Reads.
+    /// The number of reads.
     pub reads: u64,
-    /// Writes and changes of length.
+    /// The number of writes and length changes.
     pub writes: u64,
-    /// Bytes given to writes.
+    /// The number of bytes passed to writes.
     pub written_bytes: u64,
-    /// Syncs.
+    /// The number of syncs.
     pub syncs: u64,
-    /// Files created, renamed and removed.
+    /// The number of operations that create, rename or remove a file.
     pub directory: u64,
 }
 
 impl DiskCounts {
-    /// All that changes the disk or makes it durable: the points that a crash may fall between.
+    /// Returns the number of writes, syncs and directory operations. A crash can occur between any
+    /// two of these.
     #[must_use]
     pub const fn changes(&self) -> u64 {
         self.writes + self.syncs + self.directory
     }
 }
 
-/// The disk of a simulated host. Clones are the same disk.
+/// The disk of a simulated host. Clones share the same disk.
 ///
+/// # Examples
 /// ```
-/// use smalti_core::runtime::Disk;
+/// use smalti::backend::runtime::Disk;
 /// use smalti_sim::disk::SimDisk;
 /// use smalti_sim::rng::Streams;
 ///
@@ -118,7 +139,7 @@ impl DiskCounts {
 /// file.sync()?;
 /// file.write_at(0, b"unsynced")?;
 /// disk.crash();
-/// assert!(file.len().is_err(), "its life is over");
+/// assert!(file.len().is_err(), "a crash invalidates open files");
 /// assert!(disk.contents("state").is_some());
 /// # std::io::Result::Ok(())
 /// ```
@@ -131,37 +152,34 @@ struct State {
     faults: DiskFaults,
     counts: DiskCounts,
     cost: Duration,
-    /// Counts lives: mounts of earlier ones do nothing.
+    /// The current boot. Mounts from earlier boots fail all calls.
     life: u64,
-    /// So many changes are carried out before the power goes off.
+    /// The number of changes that remain before the power fails.
     power_for: Option<u64>,
-    /// The next sync fails.
     fails_next_sync: bool,
-    /// The next write fails.
     fails_next_write: bool,
-    /// The next read fails.
     fails_next_read: bool,
-    /// What has failed in the present life, by the medium or for want of space.
+    /// The number of I/O errors and out-of-space errors in the current boot.
     failures: u64,
-    /// Changes of files that crashes have lost, in part at least.
+    /// The number of file changes that were completely or partly lost in crashes.
     lost: u64,
-    /// No file may grow.
+    /// Whether files are prevented from growing.
     is_full: bool,
-    /// All takes so many times as long.
+    /// The factor by which all latencies are multiplied.
     slowdown: u32,
-    /// Whether a sync is over when it returns; else when [`SimDisk::end_syncs`] says so.
+    /// Whether a sync completes when it returns. Otherwise it completes in [`SimDisk::end_syncs`].
     syncs_end_at_once: bool,
-    /// Up to this place all syncs have ended.
+    /// The sequence number up to which all syncs have completed.
     ended: Place,
-    /// The directories that somebody has open.
+    /// The directories that are currently mounted.
     held: BTreeSet<String>,
-    /// Which of the pending writes survive, and what fails.
+    /// Decides which operations fail and which unsynced writes survive.
     rng: ChaCha8Rng,
     slowness: ChaCha8Rng,
 }
 
 impl SimDisk {
-    /// An empty disk without faults, which draws from the streams `disk/..` of `streams`.
+    /// Creates an empty disk without faults, which uses the `disk/` streams of `streams`.
     #[must_use]
     pub fn new(streams: &Streams) -> Self {
         Self(Arc::new(Mutex::new(State {
@@ -186,21 +204,23 @@ impl SimDisk {
         })))
     }
 
-    /// The same, where a sync counts only once [`end_syncs`](Self::end_syncs) says that it has ended.
+    /// Creates a disk on which a sync completes only when [`end_syncs`](Self::end_syncs) is called.
     pub(crate) fn with_pending_syncs(streams: &Streams) -> Self {
         let disk = Self::new(streams);
         disk.lock().syncs_end_at_once = false;
         disk
     }
 
-    /// The disk as the present life of the host sees it.
+    /// Mounts the disk for the current boot of the host.
     #[must_use]
     pub fn mount(&self) -> Arc<Mount> {
         Arc::new(Mount::new(self.clone(), self.lock().life, None))
     }
 
-    /// A directory of the disk, as the present life of the host sees it: what is called `NAME` there is called
-    /// `DIRECTORY/NAME` on the disk. `None` where a mount of it, in this life, is not dropped yet.
+    /// Mounts a directory for the current boot of the host. The file `NAME` in the mount is
+    /// `DIRECTORY/NAME` on the disk.
+    ///
+    /// Returns `None` if the directory is already mounted in this boot.
     #[must_use]
     pub fn mount_directory(&self, directory: &str) -> Option<Arc<Mount>> {
         let life = {
@@ -214,62 +234,65 @@ impl SimDisk {
         Some(Arc::new(Mount::new(self.clone(), life, directory)))
     }
 
-    /// Sets what goes wrong from now on.
+    /// Sets the error rates, capacity and latency.
     pub fn set_faults(&self, faults: DiskFaults) {
         self.lock().faults = faults;
     }
 
-    /// Lets the next sync fail.
+    /// Makes the next sync fail.
     pub fn fail_next_sync(&self) {
         self.lock().fails_next_sync = true;
     }
 
-    /// Lets the next write fail, or change of length.
+    /// Makes the next write or length change fail.
     pub fn fail_next_write(&self) {
         self.lock().fails_next_write = true;
     }
 
-    /// Lets the next read fail.
+    /// Makes the next read fail.
     pub fn fail_next_read(&self) {
         self.lock().fails_next_read = true;
     }
 
-    /// How often something has failed in the present life of the host, by the medium or for want of space.
+    /// Returns the number of I/O errors and out-of-space errors in the current boot.
     #[must_use]
     pub fn failures(&self) -> u64 {
         self.lock().failures
     }
 
-    /// How many changes of files crashes have lost, whole or in part.
+    /// Returns the number of file changes that were completely or partly lost in crashes.
     #[must_use]
     pub fn lost_changes(&self) -> u64 {
         self.lock().lost
     }
 
-    /// Lets all take so many times as long from now on; 1, or 0, is the disk's own pace.
+    /// Multiplies all latencies by `times`. A factor of 0 or 1 restores the normal speed.
     pub fn slow_down(&self, times: u32) {
         self.lock().slowdown = times.max(1);
     }
 
-    /// Whether the disk is full from now on: no file may grow then.
+    /// Sets whether the disk is full. No file can grow on a full disk.
     pub fn set_full(&self, is_full: bool) {
         self.lock().is_full = is_full;
     }
 
-    /// Lets the power go off after so many more [changes](DiskCounts::changes): each one after them fails
-    /// and does nothing, until the [crash](Self::crash) that belongs to it.
+    /// Cuts the power after `changes` more [changes](DiskCounts::changes).
+    ///
+    /// All later changes fail without effect until [`crash`](Self::crash) is called.
     pub fn lose_power_after(&self, changes: u64) {
         self.lock().power_for = Some(changes);
     }
 
-    /// The host crashes with its power: its mount does nothing from now on, and of what was not synced some
+    /// Simulates a power loss. All mounts become invalid, and a random part of the unsynced data
     /// survives.
     pub fn crash(&self) {
         self.crash_somewhere();
     }
 
-    /// As [`crash`](Self::crash). Gives the place of the last change that had been asked for when the power
-    /// went off: any of those whose callers have not seen that they ended.
+    /// Performs a [`crash`](Self::crash), and returns the sequence number of the last change that
+    /// was issued before the power failed.
+    ///
+    /// That change is selected at random from those whose completion the callers have not observed.
     pub(crate) fn crash_somewhere(&self) -> Place {
         let mut state = self.lock();
         let State {
@@ -297,20 +320,20 @@ impl SimDisk {
         at
     }
 
-    /// The callers have seen the end of all syncs up to this place.
+    /// Completes all syncs up to the sequence number `through`.
     pub(crate) fn end_syncs(&self, through: Place) {
         self.lock().end_syncs(through);
     }
 
-    /// The process dies and the machine stays up: its mount does nothing from now on, and all that was
-    /// written is still there.
+    /// Simulates a process crash while the machine stays up. All mounts become invalid, and all
+    /// written data is retained.
     pub fn kill(&self) {
         self.lock().end_life();
     }
 
-    /// Flips `count` bits of a file, wherever, in what is durable. Where they are: byte offsets.
+    /// Flips `count` random bits in the durable contents of a file, and returns their byte offsets.
     ///
-    /// None where there is no such file, or it is empty.
+    /// Returns no offsets if the file is missing or has no durable contents.
     pub fn corrupt(&self, name: &str, count: usize) -> Vec<u64> {
         let mut state = self.lock();
         let Some(file) = state.files.get(name).cloned() else {
@@ -335,21 +358,23 @@ impl SimDisk {
         }
     }
 
-    /// Flips one bit of a file, of its durable bytes, where it has that byte.
+    /// Flips one bit in the durable contents of a file. Does nothing if the file or the byte does
+    /// not exist.
     pub fn flip_bit(&self, name: &str, offset: u64, bit: u8) {
         if let Some(file) = self.lock().files.get(name) {
             lock(file).flip(offset * 8 + u64::from(bit % 8));
         }
     }
 
-    /// What the file `name` holds as the host sees it.
+    /// Returns the contents of the file `name` including unsynced changes, or `None` if the file
+    /// does not exist.
     #[must_use]
     pub fn contents(&self, name: &str) -> Option<Vec<u8>> {
         let state = self.lock();
         state.files.get(name).map(|file| lock(file).seen().to_vec())
     }
 
-    /// The name of each file, and what it holds as the host sees it.
+    /// Returns the name and contents of each file, including unsynced changes.
     pub(crate) fn all_contents(&self) -> Vec<(String, Vec<u8>)> {
         let state = self.lock();
         let files = state.files.iter();
@@ -358,26 +383,26 @@ impl SimDisk {
             .collect()
     }
 
-    /// Puts a file there with these contents, durable, in place of what had the name.
+    /// Creates or replaces the file `name` with durable `contents`.
     pub fn put(&self, name: &str, contents: Vec<u8>) {
         let file = Arc::new(Mutex::new(FileState::with(contents)));
         self.lock().files.insert(name.to_owned(), file);
     }
 
-    /// How often what was done.
+    /// Returns the number of operations of each kind.
     #[must_use]
     pub fn counts(&self) -> DiskCounts {
         self.lock().counts
     }
 
-    /// How long the calls since this was last asked have taken, in simulated time: the task that made them waits
-    /// so long before it goes on.
+    /// Returns and resets the simulated time that disk calls have accumulated. The calling task
+    /// should wait this long before it continues.
     #[must_use]
     pub fn take_cost(&self) -> Duration {
         std::mem::take(&mut self.lock().cost)
     }
 
-    /// A number below `bound`, from the stream of the disk's faults.
+    /// Returns a random number below `bound` from the fault stream of the disk.
     pub(crate) fn draw_below(&self, bound: u64) -> u64 {
         rng::below(&mut self.lock().rng, bound)
     }
@@ -387,7 +412,7 @@ impl SimDisk {
     }
 }
 
-/// What is asked of a disk, for its faults.
+/// The kind of a disk operation, which determines its faults and latency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Operation {
     Read,
@@ -407,7 +432,7 @@ impl State {
         self.held.clear();
     }
 
-    /// The place of the operation that has just [begun](Self::begin).
+    /// Returns the sequence number of the operation that has just [begun](Self::begin).
     const fn place(&self) -> Place {
         self.counts.changes()
     }
@@ -419,13 +444,16 @@ impl State {
         }
     }
 
-    /// What has been synced so far is durable: what comes next is so when it returns.
+    /// Completes all pending syncs. This precedes operations that are durable as soon as they
+    /// return.
     fn end_all_syncs(&mut self) {
         self.end_syncs(self.place());
     }
 
-    /// Whether a mount of `life` may do `operation` now; counts it and what it costs. Errors that belong to
-    /// the medium come back as `Ok(true)`: what they leave behind is the operation's own business.
+    /// Counts `operation` and its cost, and returns whether it must fail with an I/O error. The
+    /// caller applies the partial effects of such a failure.
+    ///
+    /// Returns an error if the boot `life` has ended or the power is off.
     fn begin(&mut self, life: u64, operation: Operation) -> io::Result<bool> {
         if life != self.life {
             return Err(io::Error::other("the host has crashed"));
@@ -471,7 +499,7 @@ impl State {
         Ok(fails)
     }
 
-    /// Whether a file may grow by so many bytes.
+    /// Returns an error if the disk has no space for `growth` more bytes.
     fn make_room(&mut self, growth: u64) -> io::Result<()> {
         let is_over = |capacity: u64| {
             let used: u64 = self.files.values().map(|file| lock(file).len()).sum();
@@ -486,7 +514,7 @@ impl State {
     }
 }
 
-/// What the medium says when it fails.
+/// Returns the error for an injected I/O failure.
 fn medium_error() -> io::Error {
     io::Error::other("input/output error")
 }

@@ -1,4 +1,4 @@
-//! A disk as one life of its host sees it.
+//! The view of a disk during one boot of its host.
 
 use std::collections::btree_map::Entry;
 use std::sync::{Arc, Mutex};
@@ -10,8 +10,8 @@ use super::file::FileState;
 use super::{Operation, Place, SimDisk, lock, medium_error};
 use crate::rng::below;
 
-/// One life's view of a [`SimDisk`], or of a directory of it. Once the host has crashed, all that it is asked
-/// fails.
+/// A view of a [`SimDisk`], or of one of its directories, during one boot. All calls fail once the
+/// host has crashed.
 #[derive(Debug)]
 pub struct Mount {
     disk: SimDisk,
@@ -39,7 +39,8 @@ impl Mount {
         }
     }
 
-    /// Does `operation` for something that is no file, and gives its place. `Err` where the disk fails.
+    /// Simulates `operation` for a store that has no files, and returns its sequence number.
+    /// Returns an error if the disk fails.
     pub(crate) fn begin(&self, operation: Operation) -> io::Result<Place> {
         let mut state = self.disk.lock();
         let fails = state.begin(self.life, operation)?;
@@ -52,7 +53,7 @@ impl Mount {
         Ok(state.place())
     }
 
-    /// Whether the host has not crashed since.
+    /// Returns whether the boot of this mount is still running.
     pub(crate) fn is_live(&self) -> bool {
         self.disk.lock().life == self.life
     }
@@ -61,7 +62,7 @@ impl Mount {
         &self.disk
     }
 
-    /// What the disk calls the file `name`.
+    /// Returns the path of the file `name` on the disk.
     fn path(&self, name: &str) -> String {
         match &self.directory {
             Some(directory) => format!("{directory}/{name}"),
@@ -77,7 +78,7 @@ impl Mount {
         })
     }
 
-    /// Does something to the directory, or fails.
+    /// Applies a directory operation, unless a fault makes it fail.
     fn change<T>(&self, change: impl FnOnce(&mut super::State) -> io::Result<T>) -> io::Result<T> {
         let mut state = self.disk.lock();
         if state.begin(self.life, Operation::Directory)? {
@@ -145,7 +146,7 @@ impl Disk for Mount {
     }
 }
 
-/// An open file, in one life of the host.
+/// A file that is open during one boot of the host.
 struct MountedFile {
     disk: SimDisk,
     life: u64,
@@ -155,7 +156,7 @@ struct MountedFile {
 impl fmt::Debug for MountedFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MountedFile")
-            .field("life", &self.life)
+            .field("boot", &self.life)
             .finish_non_exhaustive()
     }
 }

@@ -10,7 +10,8 @@ fn disk(seed: u64) -> SimDisk {
     SimDisk::new(&Streams::new(seed))
 }
 
-/// Four sectors of ones, durable, and twos over the middle two, not synced.
+/// Returns a disk with four durable sectors of ones, whose middle two sectors are overwritten with
+/// unsynced twos.
 fn half_written(seed: u64) -> SimDisk {
     let disk = disk(seed);
     let file = disk.mount().create(NAME).unwrap();
@@ -20,11 +21,11 @@ fn half_written(seed: u64) -> SimDisk {
     disk
 }
 
-/// The first byte of each sector; all bytes of a sector are alike.
+/// Returns the first byte of each sector, and asserts that all bytes of a sector are equal.
 fn sectors(disk: &SimDisk) -> Vec<u8> {
     let contents = disk.contents(NAME).unwrap();
     let sectors = contents.chunks(512).map(|sector| {
-        assert!(sector.iter().all(|byte| *byte == sector[0]), "torn within");
+        assert!(sector.iter().all(|byte| *byte == sector[0]), "a sector is torn");
         sector[0]
     });
     sectors.collect()
@@ -131,7 +132,7 @@ fn a_failed_sync_loses_what_it_did_not_write_though_the_next_succeeds() {
         });
         let file = disk.mount().open(NAME).unwrap();
         assert!(file.sync().is_err());
-        assert_eq!(sectors(&disk), [1, 2, 2, 1], "reads return it still");
+        assert_eq!(sectors(&disk), [1, 2, 2, 1], "reads still return the data");
         disk.set_faults(DiskFaults::default());
         file.sync().unwrap();
         disk.crash();
@@ -201,7 +202,7 @@ fn bits_rot_where_they_are_said_to() {
     let offsets = disk.corrupt(NAME, 1);
     let after = disk.contents(NAME).unwrap();
     let differing = (0..after.len()).filter(|at| after[*at] != before[*at]);
-    // What is not yet written cannot have rotted.
+    // An unsynced write hides the corruption of the durable bytes beneath it.
     let is_unwritten = (512..3 * 512).contains(&(offsets[0] as usize));
     let expected = if is_unwritten { vec![] } else { offsets };
     assert!(differing.map(|at| at as u64).eq(expected));
@@ -212,7 +213,7 @@ fn bits_rot_where_they_are_said_to() {
 fn calls_cost_simulated_time_and_are_counted() {
     let disk = half_written(1);
     let cost = disk.take_cost();
-    // One file made, two writes, one sync.
+    // The cost covers one file creation, two writes and one sync.
     let (low, high) = (Duration::from_micros(130), Duration::from_micros(2_300));
     assert!((low..=high).contains(&cost), "{cost:?}");
     assert_eq!(disk.take_cost(), Duration::ZERO);
@@ -247,7 +248,7 @@ fn a_crash_before_syncs_have_ended_falls_between_any_two_changes() {
                 file.write_at(sector * 512, &[2; 512]).unwrap();
                 file.sync().unwrap();
             }
-            assert_eq!(sectors(&disk), [2, 2], "reads return it");
+            assert_eq!(sectors(&disk), [2, 2], "reads return the unsynced data");
             disk.crash();
             sectors(&disk)
         })

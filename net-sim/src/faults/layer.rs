@@ -1,4 +1,4 @@
-//! What becomes of each packet.
+//! The fault layer, which decides whether and when each packet arrives.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,41 +11,55 @@ use crate::NodeIndex;
 use crate::rng::{Streams, below, chance, exponential};
 use crate::time::{SimTime, nanos};
 
-/// When the copies of a packet arrive: none where it is lost, two where it is duplicated.
+/// The arrival times of a packet. A lost packet has no copies, and a duplicated packet has two.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Copies {
-    /// Arrival of the first copy.
+    /// The arrival time of the first copy.
     pub first: Option<SimTime>,
-    /// Arrival of the second copy.
+    /// The arrival time of the second copy.
     pub second: Option<SimTime>,
-    /// Where a byte is to change, as a number to be taken modulo the length, and by what it is to be
-    /// changed (never zero).
+    /// The corruption to apply, as a byte offset modulo the packet length and a non-zero XOR mask.
     pub corrupt: Option<(u64, u8)>,
 }
 
-/// How a message fares that is sent again until it arrives.
+/// The timing of a message that is retransmitted until it arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Transmission {
-    /// When the copy that arrives leaves the sender: if the sender is gone by then, none does.
+    /// The time at which the successful copy is sent. The message is lost if the sender has crashed
+    /// by then.
     pub leaves: SimTime,
-    /// When it arrives.
+    /// The arrival time.
     pub arrives: SimTime,
 }
 
-/// Transmissions of a reliable message before it is taken to arrive, whatever the loss.
+/// The number of transmissions after which a reliable message arrives regardless of packet loss.
 const TRANSMISSIONS_MAX: u32 = 16;
-/// The shortest time before a reliable message is sent again.
+/// The minimum retransmission timeout of a reliable message.
 const RETRANSMIT_MIN: Duration = Duration::from_millis(20);
 
-/// The network between the nodes: who reaches whom, and how packets fare.
+/// The simulated network, which applies partitions, latency and packet faults.
 ///
-/// Each class of fault draws from a random stream of its own.
+/// Each class of fault uses a separate random stream.
+///
+/// # Examples
+/// ```
+/// use smalti_sim::NodeIndex;
+/// use smalti_sim::faults::{Fault, FaultLayer, LinkFaults};
+/// use smalti_sim::rng::Streams;
+/// use smalti_sim::time::SimTime;
+///
+/// let (a, b) = (NodeIndex(0), NodeIndex(1));
+/// let mut network = FaultLayer::new(&Streams::new(7), LinkFaults::default());
+/// network.apply(&Fault::PartitionOneWay(vec![a], vec![b]));
+/// assert!(network.packet(SimTime::ZERO, a, b, 100).first.is_none());
+/// assert!(network.packet(SimTime::ZERO, b, a, 100).first.is_some());
+/// ```
 #[derive(Clone, Debug)]
 pub struct FaultLayer {
     default: LinkFaults,
     paths: BTreeMap<(NodeIndex, NodeIndex), LinkFaults>,
     cuts: CutMatrix,
-    /// Until when each path with a bandwidth is taken up by packets sent before.
+    /// The time until which each bandwidth-limited path is occupied by earlier packets.
     busy_until: BTreeMap<(NodeIndex, NodeIndex), SimTime>,
     loss: ChaCha8Rng,
     latency: ChaCha8Rng,
@@ -55,7 +69,7 @@ pub struct FaultLayer {
 }
 
 impl FaultLayer {
-    /// A network that treats all packets as `links` says.
+    /// Creates a network that applies `links` to all paths.
     #[must_use]
     pub fn new(streams: &Streams, links: LinkFaults) -> Self {
         Self {
@@ -71,7 +85,7 @@ impl FaultLayer {
         }
     }
 
-    /// Makes the changes to the network that `fault` stands for; faults of nodes change nothing here.
+    /// Applies a network fault. Faults of nodes and disks are ignored.
     pub fn apply(&mut self, fault: &Fault) {
         match fault {
             Fault::PartitionOneWay(from, to) => self.cuts.cut(from, to),
@@ -114,13 +128,13 @@ impl FaultLayer {
         }
     }
 
-    /// Whether packets from `from` do not arrive at `to`.
+    /// Returns whether a partition drops the packets from `from` to `to`.
     #[must_use]
     pub fn is_partitioned(&self, from: NodeIndex, to: NodeIndex) -> bool {
         self.cuts.contains(from, to)
     }
 
-    /// How packets from `from` to `to` are treated.
+    /// Returns the settings of the path from `from` to `to`.
     #[must_use]
     pub fn links(&self, from: NodeIndex, to: NodeIndex) -> LinkFaults {
         if self.paths.is_empty() {
@@ -129,14 +143,16 @@ impl FaultLayer {
         self.paths.get(&(from, to)).copied().unwrap_or(self.default)
     }
 
-    /// The least time that a packet takes from one node to another.
+    /// Returns the minimum latency over all paths.
     #[must_use]
     pub fn least_latency(&self) -> Duration {
         let all = self.paths.values().chain([&self.default]);
         all.fold(Duration::MAX, |least, links| least.min(links.latency.min))
     }
 
-    /// What becomes of a packet of `len` bytes sent now. A node's packets to itself arrive at once.
+    /// Decides whether and when a packet of `len` bytes that is sent at `now` arrives.
+    ///
+    /// A packet from a node to itself arrives immediately.
     pub fn packet(&mut self, now: SimTime, from: NodeIndex, to: NodeIndex, len: usize) -> Copies {
         if from == to {
             return Copies {
@@ -146,7 +162,8 @@ impl FaultLayer {
         }
         let links = self.links(from, to);
         let leaves = self.through(now, from, to, len, &links);
-        // Drawn for lost packets as well, so that mending the loss moves no latency.
+        // Sample these for lost packets too, so that removing packet loss does not change the
+        // latency of other packets.
         let first = leaves + self.draw_latency(&links);
         let held_back = self.draw_reorder(&links);
         let second = chance(&mut self.duplicate, links.duplicate_ppm)
@@ -166,8 +183,10 @@ impl FaultLayer {
         }
     }
 
-    /// How a message of `len` bytes fares that is sent now, and again until it arrives: loss shows as delay.
-    /// Cuts are not looked at.
+    /// Returns the timing of a message of `len` bytes that is sent at `now` and retransmitted until
+    /// it arrives.
+    ///
+    /// Packet loss therefore appears as delay. Partitions are ignored.
     pub fn reliable(
         &mut self,
         now: SimTime,
@@ -198,7 +217,7 @@ impl FaultLayer {
         }
     }
 
-    /// A latency of the path from `from` to `to`.
+    /// Samples a latency for the path from `from` to `to`.
     pub fn latency(&mut self, from: NodeIndex, to: NodeIndex) -> Duration {
         let links = self.links(from, to);
         self.draw_latency(&links)
@@ -219,7 +238,8 @@ impl FaultLayer {
         Duration::ZERO
     }
 
-    /// When `len` bytes sent now are through the bottleneck.
+    /// Returns the time at which `len` bytes that are sent at `now` have passed the bandwidth
+    /// limit.
     fn through(
         &mut self,
         now: SimTime,
@@ -247,15 +267,15 @@ fn draw_latency(rng: &mut ChaCha8Rng, links: &LinkFaults) -> Duration {
     if mean <= min {
         return links.latency.min;
     }
-    // The mean of the draw is 1.5 half-lives.
+    // The mean of the distribution is 1.5 half-lives.
     let latency = min.saturating_add(exponential(rng, (mean - min) / 3 * 2));
     Duration::from_nanos(latency.min(max.max(min)))
 }
 
-/// How often each directed path is cut: one row of counts for each sender.
+/// The number of active partitions on each directed path, with one row per sender.
 ///
-/// Faults of several classes cut the same path at the same time; it is whole again once all of them
-/// are over.
+/// Faults of different classes can partition the same path simultaneously. The path recovers when
+/// all of them have ended.
 #[derive(Clone, Debug, Default)]
 struct CutMatrix {
     rows: BTreeMap<NodeIndex, Vec<u16>>,
@@ -274,12 +294,12 @@ impl CutMatrix {
         }
     }
 
-    /// Takes one cut of each path back.
+    /// Ends one partition on each path.
     fn end_cut(&mut self, from: &[NodeIndex], to: &[NodeIndex]) {
         self.lower(from, to, |count| count.saturating_sub(1));
     }
 
-    /// Takes all cuts of each path back.
+    /// Ends all partitions on each path.
     fn mend(&mut self, from: &[NodeIndex], to: &[NodeIndex]) {
         self.lower(from, to, |_| 0);
     }
@@ -457,7 +477,7 @@ mod tests {
         );
         layer.apply(&Fault::EndPartitionOneWay(vec![B], vec![A]));
         assert!(!layer.is_partitioned(B, A));
-        // An end too many is none of a cut to come.
+        // A surplus end does not cancel a later partition.
         layer.apply(&Fault::EndPartitionOneWay(vec![B], vec![A]));
         layer.apply(&Fault::PartitionOneWay(vec![B], vec![A]));
         assert!(layer.is_partitioned(B, A));

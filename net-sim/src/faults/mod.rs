@@ -1,9 +1,26 @@
-//! Faults: one vocabulary for every level of simulation.
+//! Fault definitions, which the cluster simulation and the sans-IO simulation share.
 //!
-//! [`LinkFaults`] says how the network treats packets, [`Fault`] is one thing that goes wrong (or right
-//! again) at one moment, and a [`FaultSchedule`] is both for a whole run: recorded, printed, replayed, and
-//! shortened by hand or by machine, without a seed. A [`FaultPlan`] is what schedules are drawn from: which
-//! classes of fault a run has, and how strong. [`FaultLayer`] applies them to packets.
+//! - [`LinkFaults`] describes the latency, loss and other faults of a network path.
+//! - A [`Fault`] is a single failure or repair.
+//! - A [`FaultSchedule`] lists the faults of a whole run. A schedule can be recorded, printed,
+//!   replayed and shortened without a seed.
+//! - A [`FaultPlan`] selects classes of fault and their intensity. A plan and a seed determine a
+//!   schedule.
+//! - [`FaultLayer`] applies the network faults to packets.
+//!
+//! # Examples
+//! ```
+//! use std::time::Duration;
+//!
+//! use smalti_sim::Simulation;
+//! use smalti_sim::faults::{Churn, FaultPlan, LinkFaults};
+//!
+//! // Lose 1% of all packets, and partition the network for about 5 s at a time.
+//! let plan = FaultPlan::default()
+//!     .with_links(LinkFaults::default().with_loss_ppm(10_000))
+//!     .with_partitions(Churn { every: Duration::from_secs(20), lasts: Duration::from_secs(5) });
+//! let simulation = Simulation::new(7).faults(plan);
+//! ```
 
 mod layer;
 mod plan;
@@ -18,19 +35,20 @@ use serde::{Deserialize, Serialize};
 use crate::NodeIndex;
 use crate::time::SimTime;
 
-/// How long packets take: at least `min`, `mean` on average, exponential in between, never above `max`.
+/// A distribution of packet latency, which is exponential above `min` and capped at `max`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Latency {
-    /// The shortest time a packet takes.
+    /// The minimum latency.
     pub min: Duration,
-    /// The average, but for what `max` cuts off. Where it is not above `min`, all packets take `min`.
+    /// The mean latency before the cap is applied. If it does not exceed `min`, all packets take
+    /// `min`.
     pub mean: Duration,
-    /// The longest time a packet takes, however unlucky.
+    /// The maximum latency.
     pub max: Duration,
 }
 
 impl Latency {
-    /// Every packet takes exactly `duration`.
+    /// Returns a latency of exactly `duration` for every packet.
     #[must_use]
     pub const fn constant(duration: Duration) -> Self {
         Self {
@@ -42,7 +60,8 @@ impl Latency {
 }
 
 impl Default for Latency {
-    /// A quiet wide-area path: 5 ms at least, 10 ms on average, 100 ms at most.
+    /// Returns the latency of an uncongested wide-area path: at least 5 ms, 10 ms on average, and
+    /// at most 100 ms.
     fn default() -> Self {
         Self {
             min: Duration::from_millis(5),
@@ -52,23 +71,40 @@ impl Default for Latency {
     }
 }
 
-/// How the network treats the packets of one direction of a path. Probabilities are in parts per million.
+/// The latency and packet faults of one direction of a path.
+///
+/// Probabilities are in parts per million. The default has the [default latency](Latency::default)
+/// and no faults.
+///
+/// # Examples
+/// ```
+/// use std::time::Duration;
+///
+/// use smalti_sim::faults::LinkFaults;
+///
+/// // 40 ms of latency, 2% packet loss and 1 MB/s.
+/// let links = LinkFaults::constant(Duration::from_millis(40))
+///     .with_loss_ppm(20_000)
+///     .with_bandwidth(1_000_000);
+/// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct LinkFaults {
-    /// How long packets take.
+    /// The latency distribution.
     pub latency: Latency,
-    /// Packets that vanish.
+    /// The probability that a packet is lost.
     pub loss_ppm: u32,
-    /// Packets that arrive twice, each with a latency of its own.
+    /// The probability that a packet arrives twice. Each copy has its own latency.
     pub duplicate_ppm: u32,
-    /// Packets held back by up to `reorder_delay`, so that later ones overtake them.
+    /// The probability that a packet is delayed by up to `reorder_delay`, so that later packets
+    /// overtake it.
     pub reorder_ppm: u32,
-    /// The longest that a reordered packet is held back.
+    /// The maximum additional delay of a reordered packet.
     pub reorder_delay: Duration,
-    /// Packets of which some bytes change. Only what carries bytes knows this fault.
+    /// The probability that a packet is corrupted. This applies only to transports that carry
+    /// bytes.
     pub corrupt_ppm: u32,
-    /// Bytes per second that fit through; packets above wait. `None`: any number.
+    /// The bandwidth in bytes per second, or `None` for no limit. Excess packets are queued.
     pub bandwidth: Option<u64>,
 }
 
@@ -85,7 +121,7 @@ impl LinkFaults {
 }
 
 impl LinkFaults {
-    /// A path that only takes time: each packet exactly `latency`.
+    /// Returns a path with a constant `latency` and no faults.
     #[must_use]
     pub fn constant(latency: Duration) -> Self {
         Self {
@@ -95,35 +131,39 @@ impl LinkFaults {
     }
 }
 
-/// One thing that goes wrong, or right again, at one moment.
+/// A single failure or repair.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Fault {
-    /// No packet from any of the first nodes to any of the second arrives, until repaired. The other
-    /// direction is not touched. Packets sent before still arrive.
+    /// Drops all packets from the first set of nodes to the second, until the partition is
+    /// repaired.
+    ///
+    /// The opposite direction is unaffected, and packets in flight still arrive.
     #[serde(rename = "Cut")]
     PartitionOneWay(Vec<NodeIndex>, Vec<NodeIndex>),
-    /// The first nodes and the second do not reach each other, until repaired.
+    /// Drops all packets between the two sets of nodes, until the partition is repaired.
     Partition(Vec<NodeIndex>, Vec<NodeIndex>),
-    /// Packets from the first nodes to the second arrive again, however often they were cut off.
+    /// Repairs all partitions in the direction from the first set of nodes to the second.
     #[serde(rename = "Mend")]
     RepairOneWay(Vec<NodeIndex>, Vec<NodeIndex>),
-    /// The first nodes and the second reach each other again, however often they were cut off.
+    /// Repairs all partitions between the two sets of nodes.
     Repair(Vec<NodeIndex>, Vec<NodeIndex>),
     /// Ends one [`PartitionOneWay`](Self::PartitionOneWay) between the same nodes. Packets are
     /// delivered again unless another fault also blocks the path.
     #[serde(rename = "EndCut")]
     EndPartitionOneWay(Vec<NodeIndex>, Vec<NodeIndex>),
-    /// One [`Partition`](Self::Partition) of the same nodes is over: they reach each other again
-    /// where no other fault has cut the path too.
+    /// Ends one [`Partition`](Self::Partition) between the same nodes. Packets are delivered again
+    /// unless another fault also blocks the path.
     EndPartition(Vec<NodeIndex>, Vec<NodeIndex>),
-    /// Every node reaches every other again.
+    /// Repairs all partitions.
     RepairAll,
-    /// The network treats all packets so from now on, those of paths set by `Path` excepted.
+    /// Sets the latency and packet faults of all paths, except for those set with
+    /// [`Path`](Self::Path).
     Links(LinkFaults),
-    /// The network treats packets from the first node to the second so from now on.
+    /// Sets the latency and packet faults of the path from the first node to the second.
     Path(NodeIndex, NodeIndex, LinkFaults),
-    /// The node loses all that is not on its disk, without a word to anyone.
+    /// Crashes the node, which loses everything that is not on its disk. Its peers are not
+    /// notified.
     Crash(NodeIndex),
     /// The node crashes in the middle of a step, after this many more outputs of its state machine.
     ///
@@ -131,42 +171,48 @@ pub enum Fault {
     /// [aims](FaultPlan::crashes) the crash if the fault comes from a plan, and treats the fault as
     /// a plain [`Crash`](Self::Crash) if it comes from an explicit schedule.
     CrashAfter(NodeIndex, u32),
-    /// The crashed node starts again, with what is on its disk.
+    /// Restarts a crashed node with the contents of its disk.
     Restart(NodeIndex),
-    /// The node stands still, as under a long garbage collection; its clocks run on and its packets wait.
+    /// Pauses the node, as in a long garbage collection. Its clocks keep running, and incoming
+    /// packets are queued.
     Pause(NodeIndex),
-    /// The paused node goes on.
+    /// Resumes a paused node.
     Resume(NodeIndex),
-    /// Each piece of the node's work takes so long from now on, and the others wait for their turn; zero ends it. A piece is one run of a task, or one
-    /// input where machines run bare.
+    /// Makes each unit of work on the node take this long, while other work waits. Zero restores
+    /// the normal speed.
+    ///
+    /// A unit of work is one poll of a task, or one input in a sans-IO simulation.
     SlowNode(NodeIndex, Duration),
-    /// The node's clocks run fast by parts per million from now on (slow where negative).
+    /// Makes the clocks of the node run fast by this many parts per million, or slow if the value
+    /// is negative.
     Drift(NodeIndex, i32),
-    /// The node's wall clock is set forward by microseconds (back where negative).
+    /// Moves the wall clock of the node forward by this many microseconds, or backward if the value
+    /// is negative.
     Jump(NodeIndex, i64),
-    /// The next time the node's disk is to make something durable, it fails: part of it may be.
+    /// Makes the next disk sync of the node fail. Some of the data may still become durable.
     FailSync(NodeIndex),
-    /// The next time something is written to the node's disk, that fails: part of it may be there.
+    /// Makes the next disk write of the node fail. Some of the data may still be written.
     FailWrite(NodeIndex),
-    /// The next time something is read from the node's disk, that fails.
+    /// Makes the next disk read of the node fail.
     FailRead(NodeIndex),
-    /// So many bits of each file on the node's disk change, wherever.
+    /// Flips this many random bits in each file on the disk of the node.
     #[serde(rename = "Rot")]
     Corrupt(NodeIndex, u32),
-    /// The node's disk takes so many times as long from now on; 1 is its own pace.
+    /// Multiplies the disk latency of the node by this factor. A factor of 1 restores the normal
+    /// speed.
     SlowDisk(NodeIndex, u32),
-    /// The node's disk is full.
+    /// Makes the disk of the node full.
     FillDisk(NodeIndex),
-    /// There is space on the node's disk again.
+    /// Frees the space on a disk that was filled with [`FillDisk`](Self::FillDisk).
     FreeDisk(NodeIndex),
-    /// The router before the node forgets what went out, and gives other ports from now on.
+    /// Clears the port mappings in the NAT of the node. New mappings use different ports.
     ForgetMappings(NodeIndex),
-    /// The node has another address from now on.
+    /// Moves the node to a new address.
     Relocate(NodeIndex),
 }
 
 impl Fault {
-    /// The node that the fault strikes; `None` for faults of the network.
+    /// Returns the node that the fault targets, or `None` for a network fault.
     #[must_use]
     pub const fn node(&self) -> Option<NodeIndex> {
         match self {
@@ -201,7 +247,8 @@ impl Fault {
 }
 
 impl Fault {
-    /// The fault in words, with nodes called by their names, as far as `hosts` has them.
+    /// Describes the fault, using the names in `hosts` for nodes. A node without a name is shown by
+    /// its index.
     #[must_use]
     pub fn describe<N: AsRef<str>>(&self, hosts: &[N]) -> String {
         let name = |node: NodeIndex| match hosts.get(node.0 as usize) {
@@ -265,17 +312,18 @@ impl fmt::Display for Fault {
     }
 }
 
-/// A fault and when it strikes.
+/// A fault and the time of its injection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FaultEvent {
-    /// When.
+    /// The time of the injection.
     pub at: SimTime,
-    /// What.
+    /// The fault.
     pub fault: Fault,
 }
 
 impl FaultEvent {
-    /// Whether something goes wrong by it, and not right again. How the network is at first is no fault.
+    /// Returns whether the event is a failure. Repairs and the initial network settings are not
+    /// failures.
     #[must_use]
     pub fn is_disruptive(&self) -> bool {
         match self.fault {
@@ -302,20 +350,32 @@ impl fmt::Display for FaultEvent {
     }
 }
 
-/// All faults of one run: how the network behaves from the beginning, and what happens when.
+/// The initial network settings and the timed faults of one run.
+///
+/// # Examples
+/// ```
+/// use std::time::Duration;
+///
+/// use smalti_sim::faults::{Fault, FaultEvent, FaultSchedule};
+/// use smalti_sim::{NodeIndex, Simulation};
+///
+/// let crash = FaultEvent { at: Duration::from_secs(3).into(), fault: Fault::Crash(NodeIndex(0)) };
+/// let schedule = FaultSchedule { events: vec![crash], ..FaultSchedule::default() };
+/// let simulation = Simulation::new(7).fault_schedule(schedule);
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FaultSchedule {
-    /// How the network treats packets at first.
+    /// The initial latency and packet faults of all paths.
     pub links: LinkFaults,
-    /// What happens, in order of time.
+    /// The faults, sorted by time.
     pub events: Vec<FaultEvent>,
 }
 
 impl FaultSchedule {
-    /// The schedule that does again what a run has recorded.
+    /// Creates a schedule that replays the recorded faults of a run.
     #[must_use]
     pub fn from_recorded(events: &[FaultEvent]) -> Self {
-        // A run begins by setting how the network behaves.
+        // The first recorded event of a run contains the initial network settings.
         match events {
             [
                 FaultEvent {

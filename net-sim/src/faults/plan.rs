@@ -1,4 +1,4 @@
-//! Which faults a run has, and how strong: drawn for each seed, then made into a schedule.
+//! Fault plans, and the generation of a schedule from a plan and a seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,30 +11,44 @@ use crate::NodeIndex;
 use crate::rng::{Streams, below, between, chance, log_uniform};
 use crate::time::{SimTime, nanos};
 
-/// Something that comes and goes: how long until it comes (on average, between a half and one and a half
-/// of `every`), and how long it lasts (likewise `lasts`).
+/// The timing of a recurring fault.
+///
+/// Each interval and each duration is uniformly distributed between 0.5 and 1.5 times its mean.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Churn {
-    /// The average time from the end of one to the beginning of the next.
+    /// The mean time from the end of one fault to the start of the next.
     pub every: Duration,
-    /// The average time that one lasts.
+    /// The mean duration of a fault.
     pub lasts: Duration,
 }
 
-/// Which classes of fault a run has, and how strong; `None` and zero are "not at all".
+/// The classes of fault in a run and their intensity. `None` or zero disables a class.
 ///
-/// The default has none. [`swarm`](Self::swarm) draws: a run in which everything goes wrong at once finds
-/// less than many in which a few things do, each time others (Groce et al., Swarm Testing, ISSTA 2012).
+/// The default plan has no faults. [`swarm`](Self::swarm) selects a random subset of the classes,
+/// because many runs with different subsets find more bugs than runs with all classes enabled
+/// (Groce et al., Swarm Testing, ISSTA 2012).
+///
+/// # Examples
+/// ```
+/// use std::time::Duration;
+///
+/// use smalti_sim::faults::{Churn, FaultPlan};
+///
+/// // Crash and pause any host except the first.
+/// let churn = Churn { every: Duration::from_secs(10), lasts: Duration::from_secs(2) };
+/// let plan = FaultPlan::default().with_crashes(churn).with_pauses(churn).with_spared(1);
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct FaultPlan {
-    /// How the network treats packets.
+    /// The latency and packet faults of all paths.
     pub links: LinkFaults,
-    /// Partitions of all nodes into two parts that do not reach each other.
+    /// Partitions that split all nodes into two sides.
     pub partitions: Option<Churn>,
-    /// Cuts from some nodes to the others, while the others still reach them.
+    /// One-way partitions, which drop the packets from some nodes to the others but not the
+    /// reverse.
     pub one_way: Option<Churn>,
-    /// Partitions of two nodes that come and go so fast that no timeout sees them through.
+    /// Partitions between two nodes that are intended to be too short to trigger a timeout.
     pub flapping: Option<Churn>,
     /// Crashes of one node at a time, each followed by a restart.
     ///
@@ -43,33 +57,41 @@ pub struct FaultPlan {
     /// a stream send or a call succeed. The first crash can therefore happen at any time after the
     /// start. Later crashes still leave at least half of `every` after the previous restart.
     pub crashes: Option<Churn>,
-    /// Crashes of so many nodes, shortly one after the other, that the rest are no majority, with their restarts.
+    /// Crashes of enough nodes in quick succession to lose the majority, each followed by a
+    /// restart.
     pub blackouts: Option<Churn>,
-    /// Pauses of one node.
+    /// Pauses of one node at a time.
     pub pauses: Option<Churn>,
-    /// Times in which one node is slow: each piece of its work takes 0.1 to 50 ms.
+    /// Periods in which one node is slow. Each unit of its work takes 0.1 to 50 ms.
     pub slow_nodes: Option<Churn>,
-    /// Syncs of one node's disk that fail. A node that has asked for one is not to go on before the node was started again,
-    /// which is not part of the plan. `lasts` is without meaning.
+    /// Failures of one disk sync on one node. `lasts` only lengthens the interval between the
+    /// failures.
+    ///
+    /// The store of the affected node remains closed until the node restarts, and the plan does not
+    /// schedule that restart.
     pub failed_syncs: Option<Churn>,
-    /// Writes to one node's disk that fail, likewise.
+    /// Failures of one disk write on one node, which behave like
+    /// [`failed_syncs`](Self::failed_syncs).
     pub failed_writes: Option<Churn>,
-    /// Times in which one node's disk is slow.
+    /// Periods in which the disk of one node is slow.
     pub slow_disks: Option<Churn>,
-    /// Times in which one node's disk is full. As after a failure, it takes a new start to go on.
+    /// Periods in which the disk of one node is full. As with other disk failures, an affected node
+    /// requires a restart.
     pub full_disks: Option<Churn>,
-    /// The most that a node's clocks run fast or slow, in parts per million.
+    /// The maximum clock drift of a node in either direction, in parts per million.
     pub drift_ppm_max: u32,
-    /// The most that a wall clock is off from the start.
+    /// The maximum initial offset of a wall clock.
     pub offset_max: Duration,
-    /// Jumps of one node's wall clock; `lasts` is how far they go, either way.
+    /// Jumps of the wall clock of one node. `lasts` is the maximum size of a jump in either
+    /// direction.
     pub jumps: Option<Churn>,
     /// The upper bound for prolonged faults. Zero disables them.
     ///
     /// One in four partitions, one-way partitions, crashes and pauses is prolonged to a duration
     /// between its normal duration and this bound. Each order of magnitude is equally likely.
     pub prolonged_max: Duration,
-    /// The first so many nodes neither crash nor pause nor slow down, and their disks are well, for example the one that others start from.
+    /// The number of nodes, from the first, that are exempt from crashes, pauses, slowdowns and
+    /// disk faults. Use this to protect a bootstrap node, for example.
     pub spared: u32,
 }
 
@@ -95,7 +117,8 @@ impl FaultPlan {
     }
 }
 
-/// Events of one schedule, at most: a plan whose faults come every nanosecond is cut short.
+/// The number of events at which a schedule is truncated, which bounds plans with very short
+/// intervals.
 const EVENTS_MAX: usize = 100_000;
 
 /// The longest fault of a swarm plan. It exceeds Smalti's timeouts of 60 s by enough that a fair
@@ -114,8 +137,8 @@ impl FaultPlan {
     /// use smalti_sim::faults::FaultPlan;
     ///
     /// // The first host never crashes or pauses.
-    /// let simulation = |seed| Simulation::new(seed).faults(FaultPlan::for_seed(seed).with_spared(1));
-    /// # simulation(0);
+    /// let plan = FaultPlan::for_seed(7).with_spared(1);
+    /// let simulation = Simulation::new(7).faults(plan);
     /// ```
     #[must_use]
     pub fn for_seed(seed: u64) -> Self {
@@ -142,7 +165,7 @@ impl FaultPlan {
                 Duration::from_millis(lasts_max_ms),
             ),
         };
-        // One in a thousand to one in ten, each order of magnitude as likely as the other.
+        // The rate is between 0.1% and 10%, and both orders of magnitude are equally likely.
         let rate = |rng: &mut ChaCha8Rng| {
             let base = if chance(rng, 500_000) { 1_000 } else { 10_000 };
             base * (1 + below(rng, 10) as u32)
@@ -193,8 +216,10 @@ impl FaultPlan {
         plan
     }
 
-    /// Draws which faults disks have, each class with a probability of its own, and how strong: for nodes that keep
-    /// something on theirs.
+    /// Enables each class of disk fault independently with a probability of 30%, at a random
+    /// intensity.
+    ///
+    /// Use this method if the nodes store data on disk.
     pub fn add_disk_faults(&mut self, rng: &mut ChaCha8Rng) {
         self.failed_syncs = now_and_then(rng);
         self.failed_writes = now_and_then(rng);
@@ -202,15 +227,15 @@ impl FaultPlan {
         self.full_disks = now_and_then(rng);
     }
 
-    /// Draws whether nodes are slow at times, as they are in three plans of ten, and how often and for how long.
+    /// Enables slow nodes with a probability of 30%, with a random frequency and duration.
     pub fn add_slow_nodes(&mut self, rng: &mut ChaCha8Rng) {
         self.slow_nodes = now_and_then(rng);
     }
 
-    /// Draws what happens when, to `nodes` nodes, from the run's beginning to `until`. By then all that
-    /// went wrong has been put right again, but for how the network treats packets.
+    /// Generates the schedule for `nodes` nodes from the start of the run to `until`.
     ///
-    /// Each class draws from a stream of its own: taking one out of the plan does not move the others.
+    /// All faults have ended by `until`, except for the link faults. Each class uses a separate
+    /// random stream, so removing one class from the plan does not change the others.
     #[must_use]
     pub fn schedule(&self, streams: &Streams, nodes: u32, until: SimTime) -> FaultSchedule {
         let mut events = Vec::new();
@@ -268,7 +293,7 @@ impl FaultPlan {
             });
             class("fault/slow node", &self.slow_nodes, &mut |rng, _| {
                 let node = victim(rng);
-                // Each order of magnitude is as likely as the other.
+                // Each order of magnitude is equally likely.
                 let base = [100, 1_000, 10_000][below(rng, 3) as usize];
                 let cost = Duration::from_micros(base * (1 + below(rng, 5)));
                 let end = Fault::SlowNode(node, Duration::ZERO);
@@ -282,7 +307,8 @@ impl FaultPlan {
             });
             class("fault/slow disk", &self.slow_disks, &mut |rng, _| {
                 let node = victim(rng);
-                // Twice to 250 times, each order of magnitude about as likely as the other.
+                // The factor is between 2 and 250, and each order of magnitude is about equally
+                // likely.
                 let base = [1, 5, 25][below(rng, 3) as usize];
                 let slow = Fault::SlowDisk(node, base * (2 + below(rng, 9) as u32));
                 (slow, Some(Fault::SlowDisk(node, 1)))
@@ -320,7 +346,7 @@ impl FaultPlan {
             }
         }
         set_clocks_right(&mut events, until);
-        // Stable: what falls on one nanosecond keeps the order of the classes.
+        // The sort is stable, so simultaneous events keep the order of their classes.
         events.sort_by_key(|event| event.at);
         FaultSchedule {
             links: self.links,
@@ -343,7 +369,7 @@ impl FaultPlan {
     }
 }
 
-/// A class of fault that three plans of ten have, and that lasts up to 10 s.
+/// Enables a class of fault with a probability of 30%, with a mean duration of up to 10 s.
 fn now_and_then(rng: &mut ChaCha8Rng) -> Option<Churn> {
     chance(rng, 300_000).then(|| Churn {
         every: between(rng, Duration::from_secs(2), Duration::from_secs(20)),
@@ -351,8 +377,8 @@ fn now_and_then(rng: &mut ChaCha8Rng) -> Option<Churn> {
     })
 }
 
-/// Sets the clocks right at `until`, as far as the events have set them wrong. What a clock has gained or
-/// lost by drift stays.
+/// Adds events at `until` that undo all clock jumps and stop all drift. The offset that drift has
+/// accumulated remains.
 fn set_clocks_right(events: &mut Vec<FaultEvent>, until: SimTime) {
     let (mut jumps, mut drifts) = (BTreeMap::<NodeIndex, i64>::new(), BTreeSet::new());
     for event in &*events {
@@ -378,7 +404,7 @@ fn set_clocks_right(events: &mut Vec<FaultEvent>, until: SimTime) {
     );
 }
 
-/// Draws one fault of a class and what ends it.
+/// Generates one fault of a class and the event that ends it.
 type DrawFault<'a> = dyn FnMut(&mut ChaCha8Rng, &Churn) -> (Fault, Option<Fault>) + 'a;
 
 fn come_and_go(
@@ -403,10 +429,11 @@ fn come_and_go(
     }
 }
 
-/// The nodes of a blackout crash within so long.
+/// The window within which the nodes of a blackout crash.
 const BLACKOUT_WITHIN: Duration = Duration::from_millis(300);
 
-/// Crashes of so many of the victims that the rest of the nodes are no majority; each is down for a time of its own.
+/// Schedules blackouts, in which enough `victims` crash that the remaining nodes are not a
+/// majority. Each victim has its own downtime.
 fn black_out(
     rng: &mut ChaCha8Rng,
     churn: &Churn,
@@ -436,11 +463,11 @@ fn black_out(
     }
 }
 
-/// Two parts of the nodes, neither empty.
+/// Splits the nodes randomly into two non-empty sets.
 fn split(rng: &mut ChaCha8Rng, nodes: u32) -> (Vec<NodeIndex>, Vec<NodeIndex>) {
     let left_len = 1 + below(rng, u64::from(nodes) - 1) as usize;
     let mut order: Vec<NodeIndex> = (0..nodes).map(NodeIndex).collect();
-    // Fisher and Yates, as far as needed.
+    // This is a partial Fisher-Yates shuffle.
     for index in 0..left_len {
         let other = index + below(rng, (order.len() - index) as u64) as usize;
         order.swap(index, other);
@@ -451,14 +478,14 @@ fn split(rng: &mut ChaCha8Rng, nodes: u32) -> (Vec<NodeIndex>, Vec<NodeIndex>) {
     (order, right)
 }
 
-/// A number from `-max` to `max`.
+/// Returns a random number from `-max` to `max` inclusive.
 fn signed(rng: &mut ChaCha8Rng, max: i64) -> i64 {
     let span = max.unsigned_abs() * 2 + 1;
     below(rng, span).cast_signed() - max
 }
 
 fn micros(duration: Duration) -> i64 {
-    // Bounded so that twice as much still fits: 73,000 years.
+    // Cap the value at 73,000 years, so that twice the value still fits.
     i64::try_from(duration.as_micros())
         .unwrap_or(i64::MAX)
         .min(i64::MAX / 4)

@@ -1,4 +1,4 @@
-//! The calls of an application's clients, checked by a function that says what the object does.
+//! Records an application's calls and checks them against a sequential specification.
 
 use std::cell::RefCell;
 use std::fmt::Debug;
@@ -9,15 +9,20 @@ use super::{Checker, Model};
 use crate::cluster::{SCRIPT, here};
 use crate::history::{ClientId, History};
 
-/// What hosts of a simulation call of one object, and what it answers. In the end [`assert_linearizable`](Self::assert_linearizable) says whether that could
-/// be one object that is used by one client at a time.
+/// Records the calls that simulated hosts make to one shared object, and checks that they are
+/// linearizable.
 ///
-/// The object is a state and a function: what an operation does to the state, and what it answers. Clones are the same.
+/// The object is specified by an initial state and a function that applies an operation to the
+/// state and returns its output. Wrap each request in [`call`](Self::call), then use
+/// [`assert_linearizable`](Self::assert_linearizable) after the run. Clones share the same history.
+///
+/// # Examples
 ///
 /// ```
-/// use smalti_core::Network;
-/// use smalti_core::collections::Map;
-/// use smalti_core::unique_id;
+/// use std::time::Duration;
+///
+/// use smalti::collections::Map;
+/// use smalti::{Network, unique_id};
 /// use smalti_sim::{AppResult, Simulation, linearizability::Calls};
 ///
 /// #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,7 +31,9 @@ use crate::history::{ClientId, History};
 ///     Get,
 /// }
 ///
-/// async fn work(network: Network, number: u32, calls: Calls<Op, Option<u32>, Option<u32>>) -> AppResult {
+/// type MapCalls = Calls<Op, Option<u32>, Option<u32>>;
+///
+/// async fn work(network: Network, number: u32, calls: MapCalls) -> AppResult {
 ///     let map = Map::<u8, u32>::builder(&network, unique_id!("number")).online_writer().await?;
 ///     let put = async { map.insert(1, number).await.map(|put| put.output) };
 ///     calls.call(Op::Put(number), put).await?;
@@ -35,7 +42,7 @@ use crate::history::{ClientId, History};
 ///     // An in-memory map ends with its last member, so both nodes stay until both are done.
 ///     map.insert(10 + number as u8, 0).await?;
 ///     while map.len() < 3 {
-///         smalti_sim::sleep(std::time::Duration::from_millis(100)).await;
+///         smalti_sim::sleep(Duration::from_millis(100)).await;
 ///     }
 ///     Ok(())
 /// }
@@ -76,7 +83,10 @@ where
     Output: Clone + PartialEq + Debug,
     State: Clone + Ord + Debug,
 {
-    /// Nothing was called yet of an object that begins as `initial`, and to which `apply` does what an operation does.
+    /// Creates an empty history for an object whose state starts as `initial`.
+    ///
+    /// `apply` executes one operation on the state and returns the expected output. It must be
+    /// deterministic.
     #[must_use]
     pub fn new(initial: State, apply: fn(&mut State, &Op) -> Output) -> Self {
         let object = Object { initial, apply };
@@ -84,11 +94,30 @@ where
         Self(Rc::new(Inner { object, history }))
     }
 
-    /// Calls `op` by awaiting `call`, and gives what that gives. An error says that nobody knows whether `op` took effect, and so does a future that is
-    /// dropped, as by a timeout or by a crash of the host.
+    /// Awaits `call`, records it as an invocation of `op`, and returns its result.
     ///
     /// # Errors
-    /// As `call`.
+    ///
+    /// Returns the error of `call`. The outcome is then recorded as unknown, which means that `op`
+    /// may or may not have taken effect.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped after its first poll, for example by a timeout or a host crash, the
+    /// outcome of `op` is treated as unknown.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # use smalti_sim::linearizability::Calls;
+    /// # async fn example(map: MapWriter<u8, u32>) -> smalti_sim::AppResult {
+    /// // The only operation is a write, which returns the previous value.
+    /// let calls = Calls::new(None, |value: &mut Option<u32>, new: &u32| value.replace(*new));
+    /// let write = async { map.insert(1, 7).await.map(|put| put.output) };
+    /// let previous = calls.call(7, write).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn call<E>(
         &self,
         op: Op,
@@ -106,10 +135,15 @@ where
         result
     }
 
-    /// Goes on where the calls so far have an order in which each takes effect between its call and its answer, and all answers are right.
+    /// Asserts that the calls recorded so far are linearizable.
+    ///
+    /// The calls are linearizable if they have an order in which each takes effect between its
+    /// invocation and its return, and all outputs match the specification.
     ///
     /// # Panics
-    /// Where they have none, with the calls that conflict; or where that was not found out within [`STEPS_MAX`](super::STEPS_MAX).
+    ///
+    /// Panics with the conflicting calls if there is no such order. Also panics if the check does
+    /// not finish within [`STEPS_MAX`](super::STEPS_MAX) steps.
     #[track_caller]
     pub fn assert_linearizable(&self) {
         let checker = Checker::new(self.0.object.clone());
@@ -119,7 +153,7 @@ where
     }
 }
 
-/// A state, and what operations do to it.
+/// A [`Model`] defined by an initial state and a transition function.
 struct Object<Op, Output, State> {
     initial: State,
     apply: fn(&mut State, &Op) -> Output,
@@ -167,7 +201,8 @@ mod tests {
     use super::*;
     use crate::Simulation;
 
-    /// Two hosts that add to a number in memory; the second sees the present, or what was there before.
+    /// Runs two hosts that add to a number in memory. If `is_stale` is set, the second host sees
+    /// the initial value instead of the current one.
     #[expect(clippy::disallowed_methods, reason = "an application may do so")]
     fn run(is_stale: bool) -> Calls<u32, u32, u32> {
         let calls = Calls::new(0, |sum: &mut u32, number: &u32| {
@@ -191,7 +226,7 @@ mod tests {
                         })
                     };
                     calls.call(number, add).await?;
-                    let lost = async { Err::<u32, _>("nobody knows") };
+                    let lost = async { Err::<u32, _>("outcome unknown") };
                     assert!(calls.call(7, lost).await.is_err());
                     Ok(())
                 }

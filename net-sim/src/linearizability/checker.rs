@@ -1,4 +1,4 @@
-//! The check of a whole history.
+//! Checks a complete history, one key at a time.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,11 +7,32 @@ use super::part::{HELPERS_MAX, Helpers, Part};
 use super::search::{Found, Search, Want};
 use super::{CounterExample, HistoryOf, Model};
 
-/// How many steps a check takes at most for each key, unless told otherwise. A step tries one operation in one
-/// state; this many take some seconds and some hundred megabytes at worst.
+/// The default step budget for each key.
+///
+/// A step tries one operation in one state. In the worst case, this many steps take a few seconds
+/// and a few hundred megabytes.
 pub const STEPS_MAX: u64 = 5_000_000;
 
-/// Checks histories of one model. See the [module](super).
+/// A linearizability checker for the histories of one [`Model`].
+///
+/// See the [module documentation](super) for the algorithm.
+///
+/// # Examples
+///
+/// ```
+/// use smalti_sim::history::{ClientId, History};
+/// use smalti_sim::linearizability::{Checker, Counter, CounterOp};
+/// use smalti_sim::time::SimTime;
+///
+/// let at = SimTime::from_nanos;
+/// let mut history = History::new();
+/// // The addition never returns, but it may still take effect.
+/// history.call(ClientId(1), CounterOp::Add(3), at(0));
+/// let get = history.call(ClientId(2), CounterOp::Get, at(10));
+/// history.returned(get, Some(3), at(20));
+///
+/// Checker::new(Counter).steps_max(10_000).check(&history).assert_linearizable();
+/// ```
 #[derive(Clone, Debug)]
 pub struct Checker<M> {
     model: M,
@@ -19,7 +40,7 @@ pub struct Checker<M> {
 }
 
 impl<M: Model> Checker<M> {
-    /// A checker that takes up to [`STEPS_MAX`] steps for each key.
+    /// Creates a checker with a budget of [`STEPS_MAX`] steps per key.
     #[must_use]
     pub const fn new(model: M) -> Self {
         Self {
@@ -28,16 +49,21 @@ impl<M: Model> Checker<M> {
         }
     }
 
-    /// Takes up to `steps` steps for each key; as many again for a second, simpler search where those did not
-    /// suffice; and as many again to make a counter-example smaller.
+    /// Sets the step budget for each key. The default is [`STEPS_MAX`].
+    ///
+    /// If the search exhausts the budget, a second, simpler search gets the same budget. Shrinking
+    /// a counterexample also gets the same budget.
     #[must_use]
     pub const fn steps_max(mut self, steps: u64) -> Self {
         self.steps_max = steps;
         self
     }
 
-    /// Judges `history`, key by key. The verdict is about the first key, in their order, that has no
-    /// order of its operations; if there is none, about the first that was not decided.
+    /// Checks whether `history` is linearizable.
+    ///
+    /// Keys are checked in ascending order. The result describes the first key that is not
+    /// linearizable or, if there is none, the first key that was undecided. See [`Checker`] for an
+    /// example.
     pub fn check(&self, history: &HistoryOf<M>) -> CheckResult<M> {
         let mut keys: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for operation in history.operations() {
@@ -67,7 +93,7 @@ impl<M: Model> Checker<M> {
         verdict
     }
 
-    /// Looks for an order of the operations of one key.
+    /// Searches for a linearization of the operations of one key.
     fn search<'a>(&'a self, part: &Part<'a, M>) -> Found<M::State> {
         let mut known = part.returned();
         let mut helpers = Helpers::new(&self.model, part, Some(&known));
@@ -77,7 +103,8 @@ impl<M: Model> Checker<M> {
         if !matches!(found, Found::Undecided) {
             return found;
         }
-        // Perhaps those that are easy to search have no order whatever became of the others. Then all have none.
+        // Retry with the expensive operations treated as unknown. If the remaining operations have
+        // no linearization regardless of those outcomes, the whole history has none.
         let mut is_easier = false;
         for (op, known) in known.iter_mut().enumerate() {
             if *known && helpers.helpers_of(part, op, true).len() > HELPERS_MAX {
@@ -98,37 +125,38 @@ impl<M: Model> Checker<M> {
     }
 }
 
-/// What a check came to.
+/// The result of [`Checker::check`].
 #[derive(Clone, Debug)]
 #[must_use]
 pub enum CheckResult<M: Model> {
-    /// There is an order that explains all outputs.
+    /// The history has a linearization that explains all outputs.
     Linearizable,
-    /// There is none.
+    /// The history has no linearization.
     NotLinearizable(Box<CounterExample<M>>),
-    /// Not known: the steps were used up before all orders were tried.
+    /// The step budget was exhausted before all orders were tried.
     Undecided {
-        /// Where they were used up.
+        /// The key whose budget was exhausted.
         key: M::Key,
-        /// The number of operations of that key.
+        /// The number of operations on that key.
         operations: usize,
-        /// The steps taken for it.
+        /// The step budget for that key.
         steps: u64,
     },
 }
 
 impl<M: Model> CheckResult<M> {
-    /// Whether there certainly is an order.
+    /// Returns `true` if a linearization was found. An undecided check returns `false`.
     #[must_use]
     pub const fn is_linearizable(&self) -> bool {
         matches!(self, Self::Linearizable)
     }
 
-    /// Goes on where the history is linearizable.
+    /// Asserts that the history is linearizable.
     ///
     /// # Panics
     ///
-    /// If it is not, or if that was not decided, with the verdict as text.
+    /// Panics with a description of the result if the history is not linearizable or the check was
+    /// undecided.
     #[track_caller]
     pub fn assert_linearizable(&self) {
         assert!(self.is_linearizable(), "{self}");
@@ -139,15 +167,16 @@ impl<M: Model> fmt::Display for CheckResult<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Linearizable => write!(f, "linearizable"),
-            Self::NotLinearizable(example) => write!(f, "not linearizable{example}"),
+            Self::NotLinearizable(example) => write!(f, "{example}"),
             Self::Undecided {
                 key,
                 operations,
                 steps,
             } => write!(
                 f,
-                "not decided in {steps} steps whether the {operations} operations of key {key:?} are \
-                 linearizable: allow more with `steps_max`, or record fewer operations for each key"
+                "could not decide in {steps} steps whether the {operations} operations on key \
+                 {key:?} are linearizable; increase `steps_max` or record fewer operations per \
+                 key"
             ),
         }
     }

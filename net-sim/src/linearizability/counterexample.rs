@@ -1,4 +1,4 @@
-//! Why a history is not linearizable, for people to read.
+//! A human-readable explanation of why a history is not linearizable.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -8,34 +8,41 @@ use super::shrink::shrink;
 use super::{Model, OperationOf};
 use crate::time::SimTime;
 
-/// How many operations of the longest order are shown.
+/// The maximum number of linearized operations, and of states, to display.
 const SHOWN: usize = 8;
 
-/// How many operations of a conflict are shown, the last ones.
+/// The maximum number of conflicting operations to display. Earlier ones are omitted.
 const CONFLICT_SHOWN: usize = 24;
 
-/// Why there is no order of the operations of one key. It is shown as text, with a timeline.
+/// Evidence that the operations on one key are not linearizable.
+///
+/// The `Display` implementation prints the conflicting operations as a timeline. See the [module
+/// documentation](super) for an example.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct CounterExample<M: Model> {
-    /// The key.
+    /// The key whose operations conflict.
     pub key: M::Key,
-    /// Operations that have no order, by when they were called. That is so whatever became of all others of the
-    /// key: even if each of those took effect at any time after its call, or never, and returned anything.
+    /// The operations that have no linearization, sorted by call time.
+    ///
+    /// They conflict regardless of the other operations on the key, even if each of those took
+    /// effect at any time after its call, or never, and returned any output.
     pub conflict: Vec<Entry<M>>,
-    /// Whether each operation of the conflict is needed for it. If not, the steps were used up before that was known.
+    /// Whether every operation in `conflict` is necessary. `false` means that the step budget was
+    /// exhausted before this was established.
     pub is_smallest: bool,
-    /// The number of other operations of the key.
+    /// The number of other operations on the key.
     pub others: usize,
-    /// The first operation whose return cannot be explained: all returns before it can. A later one if the steps
-    /// did not suffice to find that.
+    /// The first operation whose return no linearization can explain. This may be a later operation
+    /// if the step budget was exhausted.
     pub blocked: Entry<M>,
-    /// An order of all operations that returned before it, and of others that had been called by then. Empty also
-    /// if the steps did not suffice to find it.
+    /// A linearization of all operations that returned before `blocked`, which may include other
+    /// operations that had been called by then. Empty if none was found within the step budget.
     pub order: Vec<Entry<M>>,
-    /// The states in which such orders end, and from which no return of `blocked` follows; as many of them as the
-    /// steps sufficed to find, without those for which operations take effect that have not returned and need
-    /// not have.
+    /// The states in which such linearizations end. None of them explains the return of `blocked`.
+    ///
+    /// The list is limited to the states found within the step budget. It omits states that are
+    /// reached only by applying pending operations unnecessarily.
     pub states: Vec<M::State>,
 }
 
@@ -43,14 +50,15 @@ pub struct CounterExample<M: Model> {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Entry<M: Model> {
-    /// The operation.
+    /// The recorded operation.
     pub operation: OperationOf<M>,
-    /// What was called and returned, as the model [describes](Model::describe) it.
+    /// The operation and its output, as formatted by [`Model::describe`].
     pub text: String,
 }
 
 impl<M: Model> CounterExample<M> {
-    /// The counter-example of `part`, which has no order, though the first `good` operations that returned have.
+    /// Builds the counterexample for `part`, which is not linearizable although the first `good`
+    /// operations to return are.
     pub(super) fn new(model: &M, part: &Part<'_, M>, good: usize, steps: u64) -> Self {
         let reason = shrink(model, part, good, steps);
         let mut conflict = reason.conflict;
@@ -101,36 +109,37 @@ impl<M: Model> fmt::Display for Entry<M> {
 impl<M: Model> fmt::Display for CounterExample<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let key = format!("{:?}", self.key);
+        f.write_str("not linearizable")?;
         if key != "()" {
             write!(f, ", key {key}")?;
         }
         writeln!(f, ": {} operations conflict", self.conflict.len())?;
         if self.others > 0 {
-            writeln!(f, "(whatever became of the other {})", self.others)?;
+            writeln!(f, "(regardless of the other {})", self.others)?;
         }
         if !self.is_smallest {
             writeln!(
                 f,
-                "(some of them may not be needed for that: the steps were used up)"
+                "(the conflict may not be minimal: the step budget was exhausted)"
             )?;
         }
         self.write_timeline(f)?;
 
         writeln!(
             f,
-            "the first return that nothing explains:\n  {}",
+            "first return that cannot be linearized:\n  {}",
             self.blocked
         )?;
         let shown = self.order.len().min(SHOWN);
         writeln!(
             f,
-            "an order of what came before ({shown} of {}):",
+            "linearization of the earlier operations ({shown} of {}):",
             self.order.len()
         )?;
         for entry in &self.order[self.order.len() - shown..] {
             writeln!(f, "  {entry}")?;
         }
-        write!(f, "the state is then one of:")?;
+        write!(f, "possible states at that point:")?;
         for state in self.states.iter().take(SHOWN) {
             write!(f, "\n  {state:?}")?;
         }
@@ -142,12 +151,12 @@ impl<M: Model> fmt::Display for CounterExample<M> {
 }
 
 impl<M: Model> CounterExample<M> {
-    /// One line for each operation of the conflict: when it was called and returned, as a bar too, and what.
-    /// Each point of time at which something happens is as wide as the next.
+    /// Writes one line per conflicting operation, with its call and return times, a bar and its
+    /// description. The distinct times are spaced evenly, not to scale.
     fn write_timeline(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let hidden = self.conflict.len().saturating_sub(CONFLICT_SHOWN);
         if hidden > 0 {
-            writeln!(f, "  {hidden} of them, and then:")?;
+            writeln!(f, "  ({hidden} earlier operations omitted)")?;
         }
         let conflict = &self.conflict[hidden..];
         let operations = conflict.iter().map(|entry| &entry.operation);

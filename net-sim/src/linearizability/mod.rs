@@ -1,14 +1,23 @@
-//! Judges whether a history is linearizable: whether each operation can have taken effect at one moment between
-//! its call and its return, so that all outputs are those of one object used by one client at a time
-//! (Herlihy and Wing, "Linearizability: a correctness condition for concurrent objects", 1990).
+//! A linearizability checker for recorded histories.
 //!
-//! Operations are recorded in a [`History`]. A [`Model`] says what the object is; [`Register`], [`Counter`],
-//! [`Log`] and [`Queue`] are there, and [`Keyed`] makes a map of any of them. The [`Checker`] gives a
-//! [`CheckResult`], with a [`CounterExample`] where there is no such order.
+//! A history is linearizable if each operation can be assigned one instant between its call and its
+//! return, such that executing the operations sequentially in that order produces the recorded
+//! outputs (Herlihy and Wing, "Linearizability: a correctness condition for concurrent objects",
+//! 1990).
+//!
+//! Record operations in a [`History`] and specify the object with a [`Model`]. The built-in models
+//! are [`Register`], [`Counter`], [`Log`] and [`Queue`], and [`Keyed`] turns any of them into a
+//! map. The [`Checker`] returns a [`CheckResult`], which contains a [`CounterExample`] if the
+//! history is not linearizable.
+//!
+//! In a simulation, [`Calls`] is usually simpler. It records and checks the calls of all hosts, and
+//! requires only a function that applies an operation.
+//!
+//! # Examples
 //!
 //! ```
 //! use smalti_sim::history::{ClientId, History};
-//! use smalti_sim::linearizability::{Checker, Register, RegisterOp, RegisterOutput, CheckResult};
+//! use smalti_sim::linearizability::{CheckResult, Checker, Register, RegisterOp, RegisterOutput};
 //! use smalti_sim::time::SimTime;
 //!
 //! let at = SimTime::from_nanos;
@@ -20,35 +29,36 @@
 //!
 //! let result = Checker::new(Register::new(0)).check(&history);
 //! let CheckResult::NotLinearizable(example) = result else {
-//!     panic!("a read after the write gave the value of before");
+//!     panic!("the stale read should be detected");
 //! };
 //! assert_eq!(example.conflict.len(), 2);
 //! println!("{example}");
 //! ```
 //!
-//! [`Calls`] does all of it for the hosts of a simulation, by a function that says what an operation does.
+//! Most tests only need `checker.check(&history).assert_linearizable()`.
 //!
-//! A test that only wants to go on where all is well says `checker.check(&history).assert_linearizable()`.
+//! # Guarantees
 //!
-//! # How it works
+//! Deciding linearizability is NP-complete (Gibbons and Korach, 1997), so the search has a step
+//! budget. Within the budget, the result is exact. A check that exceeds the budget returns
+//! [`CheckResult::Undecided`], which does not count as a pass.
 //!
-//! The search is Wing and Gong's ("Testing and verifying concurrent objects", 1993): linearize an operation
-//! whose call comes before every return that is still ahead, go on, come back where that leads nowhere. As in
-//! Lowe's refinement ("Testing for linearizability", 2017) no pair of linearized operations and state is visited
-//! twice, and an operation is linearized no sooner than one has to return. Objects that do not touch each
-//! other, such as the keys of a map, are checked one by one (Horn and Kroening, "Faster linearizability checking
-//! via P-compositionality", 2015).
+//! # Algorithm
 //!
-//! Operations of unknown outcome never have to be linearized. Four things keep many of them from multiplying
-//! the work:
+//! The search follows Wing and Gong ("Testing and verifying concurrent objects", 1993). It
+//! linearizes an operation whose call precedes every remaining return, continues from there, and
+//! backtracks at a dead end. As in Lowe's refinement ("Testing for linearizability", 2017), no
+//! combination of linearized operations and state is visited twice, and operations are linearized
+//! only when one of them has to return. Independent objects, such as the keys of a map, are checked
+//! separately (Horn and Kroening, "Faster linearizability checking via P-compositionality", 2015).
 //!
-//! - they are tried when nothing else helps;
-//! - what was reached with some of them used is not visited where the same was reached with fewer used;
-//! - equal ones are used in the order of their calls, as nothing tells them apart;
-//! - one is tried only where it [can matter](Model::can_matter) to what may come next.
+//! Operations with an unknown outcome never have to be linearized. Four rules prevent them from
+//! multiplying the work:
 //!
-//! Deciding linearizability is NP-complete (Gibbons and Korach, 1997), so the search has a budget. What exceeds it
-//! is [`CheckResult::Undecided`], which is not a pass.
+//! - They are tried only after all other choices have failed.
+//! - A configuration is skipped if it was already reached using a subset of the same operations.
+//! - Equal operations are indistinguishable, so they are used in call order.
+//! - An operation is tried only if it [can affect](Model::can_matter) a possible next operation.
 
 mod calls;
 mod checker;

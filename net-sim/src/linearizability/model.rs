@@ -1,32 +1,67 @@
-//! What an object is: its operations one after the other.
+//! The sequential specification of an object.
 
 use std::fmt::Debug;
 
 use crate::history::{History, Operation};
 
-/// A sequential object: what its operations do to it and return when there is one client.
+/// The sequential specification of an object, which defines how operations behave when a single
+/// client runs them one at a time.
 ///
-/// It is deterministic: one state, one operation, one next state and output.
+/// A model must be deterministic. A state and an operation determine exactly one next state and one
+/// output.
+///
+/// # Examples
+///
+/// A flag with a test-and-set operation:
+///
+/// ```
+/// use smalti_sim::linearizability::Model;
+///
+/// struct TestAndSet;
+///
+/// impl Model for TestAndSet {
+///     type Op = ();
+///     type Output = bool;
+///     type State = bool;
+///     type Key = ();
+///
+///     fn key(&self, _op: &()) {}
+///
+///     fn initial(&self, _key: &()) -> bool {
+///         false
+///     }
+///
+///     fn step(&self, is_set: &bool, _op: &(), output: Option<&bool>) -> Option<bool> {
+///         output.is_none_or(|was_set| was_set == is_set).then_some(true)
+///     }
+/// }
+///
+/// assert_eq!(TestAndSet.step(&false, &(), Some(&false)), Some(true));
+/// assert_eq!(TestAndSet.step(&true, &(), Some(&false)), None);
+/// ```
 pub trait Model {
-    /// What is called.
+    /// An operation, including its arguments.
     type Op: Clone + Ord + Debug;
-    /// What a call returns.
+    /// The result of an operation.
     type Output: Clone + Debug;
-    /// The object between two operations.
+    /// The state of the object between operations.
     type State: Clone + Ord + Debug;
-    /// What divides operations into those of independent objects, for example the key of a map; `()` where all
-    /// are of one.
+    /// The identifier of an independent object, such as the key of a map. Use `()` if there is only
+    /// one object.
     type Key: Clone + Ord + Debug;
 
-    /// The object that `op` belongs to. Nothing done to one key may have an effect on another.
+    /// Returns the key of the object that `op` accesses. Operations on one key must not affect
+    /// another key.
     fn key(&self, op: &Self::Op) -> Self::Key;
 
-    /// The object of `key` before its first operation.
+    /// Returns the initial state of the object identified by `key`.
     fn initial(&self, key: &Self::Key) -> Self::State;
 
-    /// The state after `op` took effect in `state`, or nothing where it would not have returned `output`.
+    /// Returns the state after applying `op` to `state`, or `None` if `op` would not have returned
+    /// `output`.
     ///
-    /// Without an output, any is right, because it was not seen: the answer is what it is with the right one.
+    /// If `output` is `None`, the output was not observed. The method must then behave as if the
+    /// correct output had been passed.
     fn step(
         &self,
         state: &Self::State,
@@ -34,20 +69,28 @@ pub trait Model {
         output: Option<&Self::Output>,
     ) -> Option<Self::State>;
 
-    /// Whether `op`, where it returns `output` (any, if not given), leaves every state as it is. The search
-    /// then need not ask what happens if it comes later. Saying no is always right.
+    /// Returns `true` if `op` never changes the state when it returns `output` (any output, if
+    /// `None`).
+    ///
+    /// This is an optimization hint, which lets the search linearize reads as early as possible
+    /// without backtracking. The default, `false`, is always correct.
     fn is_read(&self, op: &Self::Op, output: Option<&Self::Output>) -> bool {
         let _ = (op, output);
         false
     }
 
-    /// Whether `unknown`, an operation whose output was not seen, can matter when it takes effect right before
-    /// `next`, which returned `output` (any, if not given).
+    /// Returns `true` if `unknown`, an operation whose output was not observed, can affect `next`
+    /// by taking effect immediately before it. `output` is the output of `next` (any output, if
+    /// `None`).
     ///
-    /// No is a promise: in every state in which `unknown` and then `next` are possible, `next` is also possible
-    /// without it and leads to the same state; as with a write before another write, or before the read of
-    /// another value. No is also right where `next`, if its output was not seen either, changes nothing after
-    /// `unknown`. Yes is always right, and slow where many outcomes are unknown.
+    /// This is an optimization hint. The default, `true`, is always correct, but it is slow if many
+    /// outcomes are unknown. Return `false` only in these cases:
+    ///
+    /// - In every state that allows `unknown` followed by `next`, `next` alone is also allowed and
+    ///   leads to the same state. Examples are a write before another write, and a write before a
+    ///   read of a different value.
+    /// - The output of `next` was not observed either, and `next` does not change the state after
+    ///   `unknown`.
     fn can_matter(
         &self,
         unknown: &Self::Op,
@@ -58,7 +101,7 @@ pub trait Model {
         true
     }
 
-    /// `op` and its output, where it was seen, as a [`CounterExample`](super::CounterExample) shows them.
+    /// Formats `op` and its output, if observed, for a [`CounterExample`](super::CounterExample).
     fn describe(&self, op: &Self::Op, output: Option<&Self::Output>) -> String {
         match output {
             Some(output) => format!("{op:?} -> {output:?}"),
@@ -70,5 +113,5 @@ pub trait Model {
 /// A history of the operations of `M`.
 pub type HistoryOf<M> = History<<M as Model>::Op, <M as Model>::Output>;
 
-/// An operation of such a history.
+/// An operation in a [`HistoryOf<M>`].
 pub type OperationOf<M> = Operation<<M as Model>::Op, <M as Model>::Output>;

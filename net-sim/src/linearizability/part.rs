@@ -1,15 +1,18 @@
-//! The operations of one key, numbered for the search.
+//! The operations on one key, indexed for the search.
+//!
+//! A *known* operation must be linearized with its recorded output. An *unknown* operation may take
+//! effect at any time after its call, or never.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use super::{Model, OperationOf};
 
-/// The operations of one key, by when they were called.
+/// The operations on one key, sorted by call time.
 pub(super) struct Part<'a, M: Model> {
     pub(super) key: M::Key,
     pub(super) operations: Vec<&'a OperationOf<M>>,
-    /// Equal operations have equal kinds, counted from 0.
+    /// The zero-based equivalence class of each operation. Equal operations have the same kind.
     pub(super) kinds: Vec<usize>,
 }
 
@@ -29,31 +32,33 @@ impl<'a, M: Model> Part<'a, M> {
         }
     }
 
-    /// Which operations have returned, by operation.
+    /// Returns, for each operation, whether it has returned.
     pub(super) fn returned(&self) -> Vec<bool> {
         let operations = self.operations.iter();
         operations.map(|op| op.returned().is_some()).collect()
     }
 }
 
-/// Which operations may be linearized when, where some have to be and others may.
+/// The constraints on the order in which known and unknown operations may be linearized.
 pub(super) struct Plan {
-    /// Those that have to be linearized, by when they returned. An operation's place here is its number.
+    /// The known operations, sorted by return time. The index in this list is the operation's
+    /// *number*.
     pub(super) known: Vec<usize>,
-    /// For each number `n`: the numbers, from `n` up, of operations called before `n` returned. While `n` is the
-    /// first that is not linearized, these may be.
+    /// The concatenated candidate lists. The list for number `n` contains the numbers, from `n` up,
+    /// of the operations called before `n` returned. These may be linearized while `n` is the
+    /// lowest number that is not linearized.
     open: Vec<u32>,
-    /// Where in `open` the numbers of each end.
+    /// The end offset in `open` of each number's list.
     open_ends: Vec<usize>,
-    /// Those that may be linearized, of each kind, by when they were called.
+    /// The unknown operations, grouped by kind and sorted by call time.
     pub(super) unknown: BTreeMap<usize, Vec<usize>>,
-    /// Of the operations that follow others of their client at one and the same time: the numbers that they
-    /// follow. The times alone do not tell.
+    /// For each operation, the numbers of the same client's operations that returned before it at
+    /// the same timestamp. The timestamps alone do not show this order.
     follows: BTreeMap<usize, Vec<u32>>,
 }
 
 impl Plan {
-    /// Takes as known those operations that are in `known`. All of those must have returned.
+    /// Computes the constraints. Every operation marked in `is_known` must have returned.
     pub(super) fn new<M: Model>(part: &Part<'_, M>, is_known: &[bool]) -> Self {
         let operations = &part.operations;
         let (mut known, others): (Vec<_>, Vec<_>) =
@@ -75,8 +80,8 @@ impl Plan {
         }
     }
 
-    /// The numbers of operations that times permit to linearize where `first` is the first number that is not
-    /// linearized. Some of them may be.
+    /// Returns the numbers of the operations whose times allow them to be linearized while `first`
+    /// is the lowest number that is not linearized. Some of them may already be linearized.
     pub(super) fn open(&self, first: usize) -> &[u32] {
         let begin = first
             .checked_sub(1)
@@ -84,7 +89,7 @@ impl Plan {
         &self.open[begin..self.open_ends[first]]
     }
 
-    /// Whether all that `op` follows at its very time is linearized.
+    /// Returns whether all operations that precede `op` at the same timestamp are linearized.
     pub(super) fn may_come(&self, op: usize, is_linearized: impl Fn(u32) -> bool) -> bool {
         let follows = self.follows.get(&op);
         follows.is_none_or(|numbers| numbers.iter().all(|&number| is_linearized(number)))
@@ -140,29 +145,31 @@ fn follows<Op, Output>(
     follows
 }
 
-/// A number or an operation's place as the search keeps it.
+/// Converts an operation's number or index to the compact form that the search stores.
 pub(super) fn index(place: usize) -> u32 {
-    u32::try_from(place).expect("no history in memory has four thousand million operations")
+    u32::try_from(place).expect("a history in memory has fewer than 2^32 operations")
 }
 
-/// What more kinds of operations than this can help is likely to need none of them in particular, and takes long to
-/// search. Conflicts are looked for among other operations first.
+/// The number of enabling kinds above which an operation is considered expensive. Such an operation
+/// is slow to search and unlikely to need any one enabler, so conflicts are sought among the other
+/// operations first.
 pub(super) const HELPERS_MAX: usize = 64;
 
-/// Which kinds of operations of unknown outcome [can matter](Model::can_matter) to what. Answers are kept, for the
-/// model is asked about many pairs.
+/// A cache of the kinds of unknown operations that [can affect](Model::can_matter) each operation,
+/// called its *enablers*. The search queries many pairs.
 pub(super) struct Helpers<'a, M: Model> {
     model: &'a M,
-    /// The kinds that are asked about, in order, each with an operation of it.
+    /// The candidate kinds in ascending order, each with a representative operation.
     kinds: Vec<(usize, &'a M::Op)>,
-    /// What helps, by operation and whether its output counts.
+    /// The enablers, keyed by operation and by whether its output is considered.
     helpers: BTreeMap<(usize, bool), Rc<[usize]>>,
-    /// What is helped, by kind.
+    /// The kinds that each kind can affect.
     helped: BTreeMap<usize, Rc<[usize]>>,
 }
 
 impl<'a, M: Model> Helpers<'a, M> {
-    /// Asks about the kinds of those operations of `part` that are not known, or of all.
+    /// Creates a cache whose candidates are the kinds of the unknown operations of `part`, or all
+    /// kinds if `is_known` is `None`.
     pub(super) fn new(model: &'a M, part: &Part<'a, M>, is_known: Option<&[bool]>) -> Self {
         let asked = |op: &usize| is_known.is_none_or(|is_known| !is_known[*op]);
         let ops = (0..part.operations.len()).filter(asked);
@@ -177,7 +184,7 @@ impl<'a, M: Model> Helpers<'a, M> {
         }
     }
 
-    /// The kinds that can matter right before operation `op` of `part`, in order.
+    /// Returns the sorted kinds that can affect operation `op` of `part` by directly preceding it.
     pub(super) fn helpers_of(
         &mut self,
         part: &Part<'_, M>,
@@ -196,7 +203,7 @@ impl<'a, M: Model> Helpers<'a, M> {
         Rc::clone(answer)
     }
 
-    /// The kinds that operation `op` of `part` can matter to where neither output is known.
+    /// Returns the kinds that operation `op` of `part` can affect if neither output is known.
     pub(super) fn helped_by(&mut self, part: &Part<'_, M>, op: usize) -> Rc<[usize]> {
         let ask = || {
             let unknown = part.operations[op].op();
@@ -208,7 +215,7 @@ impl<'a, M: Model> Helpers<'a, M> {
         Rc::clone(answer)
     }
 
-    /// Whether that is so of all kinds.
+    /// Returns whether operation `op` of `part` can affect every candidate kind.
     pub(super) fn help_is_general(&mut self, part: &Part<'_, M>, op: usize) -> bool {
         self.helped_by(part, op).len() == self.kinds.len()
     }

@@ -1,18 +1,26 @@
-//! The search for an order.
+//! The backtracking search for a linearization.
 //!
-//! A configuration says which operations have been linearized, and in which state that left the object. Those
-//! that have to be linearized are numbered by their returns; all before `first` are linearized, and of the
-//! later ones few, as no more can be than were outstanding at one time. So configurations are small, however
-//! long the history is.
+//! A configuration consists of the set of linearized operations and the resulting state. Known
+//! operations are numbered in return order. All numbers below `first` are linearized, and the
+//! higher linearized numbers cannot exceed the number of operations that were pending
+//! simultaneously. Configurations are therefore small, regardless of the length of the history.
 //!
-//! That nothing is missed where configurations and operations are left out: suppose that some of the
-//! configurations visited could be completed, and take one of them that needs the fewest further operations, among
-//! those that do not restrict what comes next. Then each of unknown outcome in that completion matters to the one
-//! that follows it, or it could be dropped, which contradicts "fewest"; reads may be moved to where they first are
-//! possible, and equal operations may change places. So its steps up to the next known operation are such as are
-//! tried. What each leads to was visited, or something at least as good was: with the same state, with
-//! no other operations of unknown outcome used, and not restricted otherwise. That can be completed with the
-//! same steps, and behind the known operation it is not restricted and needs fewer: a contradiction.
+//! # Why pruning is safe
+//!
+//! Suppose that a failed search visited configurations that could be completed. Among those that do
+//! not restrict the next operation, choose one whose completion needs the fewest further
+//! operations.
+//!
+//! 1. Each unknown operation in that completion affects its successor. Otherwise it could be
+//!    dropped, which contradicts minimality.
+//! 2. Reads can be moved to the earliest point at which they are possible, and equal operations can
+//!    be swapped. The search therefore tries the steps of the completion up to the next known
+//!    operation.
+//! 3. Each step leads to a configuration that was visited, or that is dominated by a visited one. A
+//!    dominating configuration has the same state, uses no other unknown operations and has no
+//!    other restriction, so the same steps complete it.
+//! 4. After the known operation, that configuration is unrestricted and needs fewer operations,
+//!    which contradicts minimality.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -20,32 +28,32 @@ use std::rc::Rc;
 use super::Model;
 use super::part::{Helpers, Part, Plan, index};
 
-/// What a search came to.
+/// The result of a search.
 pub(super) enum Found<State> {
-    /// There are orders of all known operations.
+    /// All known operations can be linearized.
     Orders(Ends<State>),
-    /// There is none. This many operations, in the order of their returns, were linearized at most before any
-    /// other was needed that could not be.
+    /// There is no linearization. The value is the length of the longest prefix of known
+    /// operations, in return order, that could be linearized.
     None(usize),
-    /// The steps were used up.
+    /// The step budget was exhausted.
     Undecided,
 }
 
-/// Orders of all known operations.
+/// Linearizations of all known operations.
 pub(super) struct Ends<State> {
-    /// One of them, with those other operations that it uses.
+    /// One linearization, including the unknown operations that it uses.
     pub(super) order: Vec<usize>,
-    /// The states in which those end that were looked for.
+    /// The final states of the linearizations that were found.
     pub(super) states: Vec<State>,
 }
 
-/// Which orders to look for.
+/// The linearizations to search for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Want {
-    /// The first that is found.
+    /// Stop at the first linearization.
     One,
-    /// All but those that use more operations of unknown outcome than another with the same end, or as many of
-    /// them as the steps suffice for.
+    /// Find as many as the step budget allows, except those that use more unknown operations than
+    /// another with the same final state.
     All,
 }
 
@@ -54,12 +62,12 @@ struct Configuration {
     /// The lowest number that is not linearized.
     first: usize,
     state: usize,
-    /// The numbers above `first` that are linearized, in order.
+    /// The linearized numbers above `first`, sorted.
     ahead: Vec<u32>,
-    /// Operations of unknown outcome that are linearized, in order.
+    /// The linearized unknown operations, sorted.
     used: Vec<u32>,
-    /// The last operation linearized, if its outcome is unknown: what comes next is something that it can matter
-    /// to. Nothing where that is so of all that may come next.
+    /// The last linearized operation, if it is unknown and restricts the search. The next operation
+    /// must be one that it can affect. `None` if it can affect all candidates.
     last: Option<usize>,
 }
 
@@ -68,7 +76,7 @@ impl Configuration {
         (number as usize) < self.first || self.ahead.binary_search(&number).is_ok()
     }
 
-    /// Adds a known operation.
+    /// Marks a known operation as linearized.
     fn linearize(&mut self, number: u32) {
         self.last = None;
         if number as usize != self.first {
@@ -89,7 +97,7 @@ impl Configuration {
         self.used.binary_search(&index(op)).is_ok()
     }
 
-    /// Adds an operation of unknown outcome.
+    /// Marks an unknown operation as linearized.
     fn using(&mut self, op: usize) {
         let op = index(op);
         let place = self.used.partition_point(|&other| other < op);
@@ -103,34 +111,34 @@ enum Choice {
     Unknown(usize),
 }
 
-/// A configuration on the way, and what is to be tried from there.
+/// A configuration on the current search path, with the choices that remain to be tried.
 struct Frame {
     configuration: Configuration,
-    /// The last operation linearized, in the tree of those.
+    /// The tree node of the last linearized operation.
     node: usize,
     choices: std::vec::IntoIter<Choice>,
     has_unknown: bool,
 }
 
-/// An operation linearized after others.
+/// A linearized operation with a link to its predecessor.
 struct Node {
     before: usize,
     op: usize,
 }
 
-/// Stands in the tree for the beginning.
+/// The tree index of the empty linearization.
 const ROOT: usize = usize::MAX;
 
-/// How many comparisons of operations take as long as a step.
+/// The number of operation comparisons that cost as much as one step.
 const COMPARED: usize = 16;
 
-/// Configurations that differ at most in what unknown operations they have used.
+/// Identifies the configurations that differ only in the unknown operations that they have used.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Place {
     first: usize,
     state: usize,
     ahead: Box<[u32]>,
-    /// The kind of the last operation, where that restricts what comes next.
+    /// The kind of the last operation, if it restricts the next one.
     last: Option<usize>,
 }
 
@@ -139,25 +147,26 @@ pub(super) struct Search<'s, 'a, M: Model> {
     part: &'s Part<'a, M>,
     plan: Plan,
     helpers: &'s mut Helpers<'a, M>,
-    /// Which of the known operations are reads, by number.
+    /// Whether each known operation is a read, indexed by number.
     reads: Vec<bool>,
-    /// States by their numbers, and back.
+    /// The interned states. `numbers` is the reverse mapping.
     states: Vec<Rc<M::State>>,
     numbers: BTreeMap<Rc<M::State>, usize>,
     visited: BTreeMap<Place, Vec<Box<[u32]>>>,
     tree: Vec<Node>,
     stack: Vec<Frame>,
-    /// The highest `first` so far.
+    /// The highest value of `first` reached so far.
     furthest: usize,
-    /// The first order found, by its last node, and the states in which orders end.
+    /// The last tree node of the first linearization found. `ends` holds the final states.
     end: Option<usize>,
     ends: BTreeSet<usize>,
     steps: &'s mut u64,
 }
 
 impl<'s, 'a, M: Model> Search<'s, 'a, M> {
-    /// A search in which those operations have to be linearized, with their outputs, that `is_known`; all
-    /// others may take effect at any time after their calls, or never. Each step takes one from `steps`.
+    /// Creates a search in which the operations marked in `is_known` must be linearized with their
+    /// outputs. All other operations may take effect at any time after their calls, or never. Each
+    /// step decrements `steps`.
     pub(super) fn new(
         model: &'a M,
         part: &'s Part<'a, M>,
@@ -243,8 +252,8 @@ impl<'s, 'a, M: Model> Search<'s, 'a, M> {
         }
     }
 
-    /// Linearizes every read that is possible: coming sooner, it forbids nothing. Nothing if the steps are
-    /// used up.
+    /// Linearizes every read that is currently possible. An earlier read never rules out a
+    /// linearization. Returns `None` if the step budget is exhausted.
     fn read_all(
         &mut self,
         mut configuration: Configuration,
@@ -276,7 +285,8 @@ impl<'s, 'a, M: Model> Search<'s, 'a, M> {
         Some((configuration, node))
     }
 
-    /// What has to be linearized, may be next, and is not a read. Reads that are possible have been linearized.
+    /// Returns the known operations that may come next, except for reads. All possible reads have
+    /// already been linearized.
     fn known_choices(&mut self, configuration: &Configuration) -> Vec<Choice> {
         let mut choices = self.may_come_next(configuration);
         choices.retain(|&number| !self.reads[number as usize]);
@@ -286,7 +296,8 @@ impl<'s, 'a, M: Model> Search<'s, 'a, M> {
         choices.into_iter().map(Choice::Known).collect()
     }
 
-    /// The operations of unknown outcome that can matter, one of each kind. Nothing if the steps are used up.
+    /// Returns the unknown operations that can affect the next operation, one per kind. Returns
+    /// `None` if the step budget is exhausted.
     fn unknown_choices(&mut self, configuration: &Configuration) -> Option<Vec<Choice>> {
         let mut ops = BTreeSet::new();
         if let Some(last) = configuration.last {
@@ -294,7 +305,7 @@ impl<'s, 'a, M: Model> Search<'s, 'a, M> {
                 ops.extend(self.available(configuration, kind)?);
             }
         } else if !self.plan.unknown.is_empty() {
-            // What matters to what may come next, what matters to that, and so on.
+            // Collect the transitive enablers of the operations that may come next.
             let numbers = self.may_come_next(configuration).into_iter();
             let known = numbers.map(|number| (self.plan.known[number as usize], true));
             let mut asked: Vec<_> = known.collect();
@@ -310,11 +321,12 @@ impl<'s, 'a, M: Model> Search<'s, 'a, M> {
                 }
             }
         }
-        // The sooner one was called, the likelier it has taken effect.
+        // Try earlier calls first, because they are more likely to have taken effect.
         Some(ops.into_iter().map(Choice::Unknown).collect())
     }
 
-    /// The first operation of unknown outcome of a kind that may be linearized. Nothing if the steps are used up.
+    /// Returns the first unknown operation of `kind` that may be linearized, if any. The outer
+    /// `None` means that the step budget is exhausted.
     fn available(&mut self, configuration: &Configuration, kind: usize) -> Option<Option<usize>> {
         if !take_step(self.steps) {
             return None;
@@ -334,7 +346,7 @@ impl<'s, 'a, M: Model> Search<'s, 'a, M> {
         }))
     }
 
-    /// The numbers of what has to be linearized and may be next.
+    /// Returns the numbers of the known operations that may come next.
     fn may_come_next(&self, configuration: &Configuration) -> Vec<u32> {
         let open = self.plan.open(configuration.first).iter().copied();
         open.filter(|&number| self.may_come(configuration, number))
@@ -347,14 +359,14 @@ impl<'s, 'a, M: Model> Search<'s, 'a, M> {
         !linearized(number) && self.plan.may_come(op, linearized)
     }
 
-    /// Whether `unknown` can matter right before the known operation of a number.
+    /// Returns whether `unknown` can affect the known operation `number` by directly preceding it.
     fn prepares(&mut self, unknown: usize, number: u32) -> bool {
         let op = self.plan.known[number as usize];
         let helpers = self.helpers.helpers_of(self.part, op, true);
         helpers.binary_search(&self.part.kinds[unknown]).is_ok()
     }
 
-    /// Whether there is anything that may be next and that `unknown` cannot matter to.
+    /// Returns whether some candidate for the next operation cannot be affected by `unknown`.
     fn restricts(&mut self, configuration: &Configuration, unknown: usize) -> bool {
         !self.helpers.help_is_general(self.part, unknown)
             || self
@@ -384,7 +396,7 @@ impl<'s, 'a, M: Model> Search<'s, 'a, M> {
         next.state = self.number(state);
         match choice {
             Choice::Known(number) => next.linearize(number),
-            // It would be used in vain.
+            // An unknown operation that leaves the state unchanged is useless.
             Choice::Unknown(_) if next.state == configuration.state => return None,
             Choice::Unknown(op) => {
                 next.using(op);
@@ -394,7 +406,8 @@ impl<'s, 'a, M: Model> Search<'s, 'a, M> {
         Some((next, grow(&mut self.tree, node, op)))
     }
 
-    /// Whether nothing as good has been visited: the same with no unknown operation used that this has not.
+    /// Marks `configuration` as visited. Returns `false` if it is dominated, which means that the
+    /// same configuration was visited using a subset of its unknown operations.
     fn visit(&mut self, configuration: &Configuration) -> bool {
         let mut place = Place {
             first: configuration.first,
@@ -415,7 +428,7 @@ impl<'s, 'a, M: Model> Search<'s, 'a, M> {
         if is_as_good(visited) {
             return false;
         }
-        // Comparing takes time as well.
+        // Charge the comparisons to the step budget.
         *self.steps = self
             .steps
             .saturating_sub((visited.len() * (1 + used.len()) / COMPARED) as u64);
@@ -433,7 +446,7 @@ impl<'s, 'a, M: Model> Search<'s, 'a, M> {
         self.states.len() - 1
     }
 
-    /// The operations linearized up to `node`, in order.
+    /// Returns the linearization that ends at `node`.
     fn order(&self, mut node: usize) -> Vec<usize> {
         let mut order = Vec::new();
         while node != ROOT {
@@ -458,7 +471,7 @@ impl<'s, 'a, M: Model> Search<'s, 'a, M> {
         })
     }
 
-    /// The steps are used up.
+    /// Returns the result of a search that exhausted its step budget.
     fn gave_up(&self) -> Found<M::State> {
         match self.end {
             Some(_) => self.found(),
@@ -467,7 +480,7 @@ impl<'s, 'a, M: Model> Search<'s, 'a, M> {
     }
 }
 
-/// Takes a step, if one is left.
+/// Consumes one step. Returns `false` if none is left.
 fn take_step(steps: &mut u64) -> bool {
     let left = steps.checked_sub(1);
     *steps = left.unwrap_or_default();
@@ -479,7 +492,7 @@ fn grow(tree: &mut Vec<Node>, before: usize, op: usize) -> usize {
     tree.len() - 1
 }
 
-/// Whether all of `few` are in `many`. Both are in order.
+/// Returns whether `few` is a subset of `many`. Both must be sorted.
 fn is_subset(few: &[u32], many: &[u32]) -> bool {
     let mut many = many.iter();
     few.len() <= many.len()

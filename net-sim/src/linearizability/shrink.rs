@@ -1,34 +1,38 @@
-//! Makes a counter-example small.
+//! Shrinks a counterexample.
 //!
-//! Operations cannot simply be left out: without a write, a read of its value is wrong for another reason. What
-//! is done to an operation here is to treat its outcome as unknown. That permits all that was permitted before, and
-//! more, so operations that still have no order with it have none without. What remains is a set of
-//! operations that conflict whatever became of all others.
+//! Operations cannot simply be removed, because removing a write would make a read of its value
+//! invalid for a different reason. Instead, shrinking treats an operation's outcome as unknown.
+//! That only allows more linearizations, so a conflict that persists is also a conflict in the
+//! original history. The result is a set of operations that conflict regardless of the outcomes of
+//! all others.
 
 use super::Model;
 use super::part::{HELPERS_MAX, Helpers, Part};
 use super::search::{Ends, Found, Search, Want};
 
-/// The search for the first conflict may use this part of the steps at a time.
+/// Each search for the first conflict may use the step budget divided by this number.
 const FIRST_SHARE: u64 = 4;
 
-/// Each search for a smaller one may use this part, so that hard ones leave some for the others.
+/// Each search for a smaller conflict may use the step budget divided by this number, so that a
+/// hard search does not starve the others.
 const SHARE: u64 = 32;
 
-/// Why there is no order.
+/// The explanation of why there is no linearization.
 pub(super) struct Reason<State> {
-    /// Operations that conflict, by when they returned.
+    /// The conflicting operations, sorted by return time.
     pub(super) conflict: Vec<usize>,
-    /// Whether each is needed: without any one of them there is an order.
+    /// Whether the conflict is minimal, so that removing any one operation resolves it.
     pub(super) is_smallest: bool,
-    /// The first operation whose return no order reaches, or a later one where the steps did not suffice.
+    /// The first operation whose return no linearization reaches. This may be a later operation if
+    /// the step budget was exhausted.
     pub(super) blocked: usize,
-    /// Orders of all that returned before. Nothing if the steps did not suffice to find one.
+    /// Linearizations of the operations that returned before `blocked`, or `None` if none was found
+    /// within the step budget.
     pub(super) before: Option<Ends<State>>,
 }
 
-/// Finds out why there is no order of the operations of `part`, given that there is one of the first `good`
-/// that returned. Takes at most `steps` steps.
+/// Explains why `part` is not linearizable, given that the first `good` operations to return are.
+/// Uses at most `steps` steps.
 pub(super) fn shrink<'a, M: Model>(
     model: &'a M,
     part: &Part<'a, M>,
@@ -72,17 +76,17 @@ struct Shrink<'s, 'a, M: Model> {
     helpers: Helpers<'a, M>,
     steps: u64,
     share: u64,
-    /// Whether all searches of late came to an end.
+    /// Whether all searches since the last reset of this flag finished within their budget.
     is_decided: bool,
 }
 
 impl<M: Model> Shrink<'_, '_, M> {
-    /// How many of `all` there are up to the first that has no order with those before it.
+    /// Returns the length of the shortest prefix of `all` that is not linearizable.
     fn first_conflict(&mut self, all: &[usize], good: usize) -> usize {
         let (mut good, mut bad) = (good, all.len());
         let mut further = 1;
         while good + 1 < bad {
-            // It is seldom far away.
+            // The conflict is usually close to `good`, so search exponentially from there.
             let count = (good + further).min(good.midpoint(bad)).max(good + 1);
             if self.has_conflict(&all[..count]) {
                 bad = count;
@@ -95,13 +99,15 @@ impl<M: Model> Shrink<'_, '_, M> {
         bad
     }
 
-    /// Fewest of `operations`, which conflict, that still do. The last one is among them.
+    /// Returns a minimal conflicting subset of `operations`, which must conflict. The subset
+    /// includes the last operation.
     fn fewest(&mut self, operations: &[usize]) -> Vec<usize> {
         let mut operations = self.latest(operations);
-        // What is needed beside some others is needed beside fewer, so nothing is asked about twice.
+        // An operation that is necessary in a set is also necessary in its subsets, so no chunk is
+        // tested twice.
         let mut chunk = operations.len().div_ceil(2);
         while chunk > 0 {
-            // Only what is said of single operations counts for whether all are needed.
+            // Only the last pass, which removes single operations, determines minimality.
             self.is_decided = true;
             let mut begin = 0;
             while begin + 1 < operations.len() {
@@ -122,7 +128,8 @@ impl<M: Model> Shrink<'_, '_, M> {
         operations
     }
 
-    /// Some of `operations` that conflict, if possible of the latest: most conflicts are among those.
+    /// Returns a conflicting subset of `operations`. Prefers the latest operations, because most
+    /// conflicts are among them.
     fn latest(&mut self, operations: &[usize]) -> Vec<usize> {
         let Some((&last, before)) = operations.split_last() else {
             return Vec::new();
@@ -145,7 +152,7 @@ impl<M: Model> Shrink<'_, '_, M> {
         operations.to_vec()
     }
 
-    /// Whether these operations certainly have no order, whatever became of the others.
+    /// Returns `true` if `operations` provably conflict, regardless of the outcomes of the others.
     fn has_conflict(&mut self, operations: &[usize]) -> bool {
         match self.search(operations, Want::One) {
             Found::None(_) => true,

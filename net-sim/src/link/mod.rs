@@ -1,19 +1,30 @@
-//! A transport in QUIC's shape, as a machine: connections, streams and datagrams over packets that may be
-//! lost, duplicated, reordered or corrupted.
+//! A sans-IO transport modelled on QUIC.
 //!
-//! It stands in for QUIC where whole nodes are simulated without TLS. What an application can tell is the
-//! same: a connection belongs to one peer and one protocol; streams are reliable and each in its own order,
-//! with none between streams; credit holds a sender back whose reader does not read; loss shows as delay
-//! and at last, after [`IDLE_TIMEOUT`] of silence, as a closed connection whose unread tail is gone; a peer
-//! that has started again answers with a reset; closing carries a code. Nothing is encrypted and keys are
-//! named, not proved: nobody in a simulation lies about them.
+//! The transport provides connections, streams and datagrams over packets that may be lost,
+//! duplicated, reordered or corrupted. It replaces QUIC when whole nodes are simulated without TLS.
 //!
-//! [`Endpoint`] is driven as every machine is: hand it packets ([`Endpoint::handle_packet`]), requests, and
-//! the passing of time ([`Endpoint::handle_timeout`]), then drain [`Endpoint::poll_event`] and
-//! [`Endpoint::poll_transmit`], and wait until [`Endpoint::poll_timeout`].
+//! # Guarantees
 //!
-//! Loss is detected and round trips are measured after RFC 9002, sections 5 and 6. There is no congestion
-//! control. Flow control and timeouts use the same [`limits`] as the QUIC transport.
+//! Applications observe the same behaviour as with QUIC:
+//!
+//! - A connection belongs to one peer and one protocol.
+//! - Each stream is reliable and ordered. There is no ordering between streams.
+//! - Flow control applies backpressure to the sender if the receiver does not read.
+//! - Packet loss appears as delay. If nothing is received for [`IDLE_TIMEOUT`], the connection
+//!   closes and the unread data of incomplete streams is lost.
+//! - A peer that has restarted responds with a reset.
+//! - Closing a connection sends a close code to the peer.
+//!
+//! Nothing is encrypted and identities are not authenticated, because simulated nodes do not forge
+//! them. Loss detection and RTT estimation follow RFC 9002, sections 5 and 6. There is no
+//! congestion control. Flow control and timeouts use the same [`limits`] as the QUIC transport.
+//!
+//! # Driving an endpoint
+//!
+//! 1. Pass packets to [`Endpoint::handle_packet`], call [`Endpoint::handle_timeout`] when a timer
+//!    expires, or call a method such as [`Endpoint::dial`].
+//! 2. Drain [`Endpoint::poll_event`] and [`Endpoint::poll_transmit`].
+//! 3. Wait for the next input or for the deadline from [`Endpoint::poll_timeout`].
 
 mod connection;
 mod endpoint;
@@ -33,7 +44,7 @@ const CONNECTION_WINDOW: u64 = limits::CONNECTION_WINDOW as u64;
 const SEND_WINDOW: u64 = limits::SEND_WINDOW as u64;
 /// Like quinn, a receiver grants new credit once it has freed this fraction of a limit.
 const CREDIT_FRACTION: u64 = 8;
-/// Datagrams that wait to be sent, or to be read, at most; the oldest goes.
+/// The maximum number of queued datagrams in each direction. The oldest is dropped on overflow.
 const DATAGRAMS_MAX: usize = 256;
-/// Connections of an endpoint, at most; dialers beyond hear nothing.
+/// The maximum number of connections per endpoint. Further incoming dials are ignored.
 const CONNECTIONS_MAX: usize = 4_096;

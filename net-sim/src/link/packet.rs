@@ -1,4 +1,4 @@
-//! What travels between two endpoints.
+//! The wire format of packets and frames.
 
 use std::hash::Hasher;
 
@@ -9,52 +9,52 @@ use smalti_base::wire::CloseCode;
 
 use crate::trace::TraceHasher;
 
-/// Bytes of a packet, at most.
+/// The maximum size of a packet in bytes.
 pub const PACKET_LEN_MAX: usize = 1_400;
-/// Bytes of a datagram, at most: what a packet holds besides its own numbers.
+/// The maximum size of a datagram in bytes, which leaves room for the packet's headers.
 pub const DATAGRAM_LEN_MAX: usize = 1_200;
-/// What a stream frame takes besides its data, at most.
+/// The maximum size of a stream frame, excluding its data.
 pub(super) const STREAM_FRAME_OVERHEAD: usize = 32;
-/// What any other frame takes, at most; acknowledgements are bounded by their ranges.
+/// The maximum size of a control frame. Acknowledgements are bounded by `ACK_RANGES_MAX` instead.
 pub(super) const CONTROL_FRAME_LEN: usize = 32;
-/// Ranges of an acknowledgement, at most: the most recent ones.
+/// The maximum number of ranges in an acknowledgement. The most recent ranges are sent.
 pub(super) const ACK_RANGES_MAX: usize = 32;
-/// Bytes of the words that explain a closing, at most.
+/// The maximum length of a close reason in bytes.
 pub(super) const REASON_LEN_MAX: usize = 256;
 
-/// Names a connection at one of its ends.
+/// The identifier that one endpoint has assigned to a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ConnectionId(pub u64);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Packet {
-    /// The connection as the receiver names it; zero where it has not named it yet.
+    /// The receiver's connection ID, or zero if the receiver has not assigned one yet.
     pub(super) to: ConnectionId,
-    /// The connection as the sender names it.
+    /// The sender's connection ID.
     pub(super) from: ConnectionId,
     pub(super) body: Body,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Body {
-    /// The dialer says who it is and what it wants to speak.
+    /// Requests a connection, with the dialer's identity and protocol.
     Dial {
         peer: PeerId,
         protocol: String,
         nonce: [u8; 32],
     },
-    /// The acceptor says who it is.
+    /// Accepts a connection, with the acceptor's identity.
     Accept {
         peer: PeerId,
         nonce: [u8; 32],
     },
-    /// The acceptor does not speak the protocol.
+    /// Refuses a connection because the acceptor does not support the protocol.
     Refuse {
         peer: PeerId,
         code: CloseCode,
     },
-    /// The sender of this knows nothing of the connection.
+    /// Reports that the sender has no state for the connection.
     Reset,
     Data {
         number: u64,
@@ -64,11 +64,11 @@ pub(super) enum Body {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Frame {
-    /// What has arrived.
+    /// Acknowledges received packets.
     Ack {
-        /// Ranges of packet numbers, from the greatest down: first and last.
+        /// Inclusive ranges of packet numbers, in descending order.
         ranges: Vec<(u64, u64)>,
-        /// For how many microseconds this was put off.
+        /// The acknowledgement delay in microseconds.
         delay: u32,
     },
     Ping,
@@ -78,14 +78,14 @@ pub(super) enum Frame {
         fin: bool,
         data: Bytes,
     },
-    /// So many bytes of all streams may be sent in all.
+    /// The cumulative limit on bytes sent on all streams.
     MaxData(u64),
-    /// So many bytes of the stream may be sent in all.
+    /// The cumulative limit on bytes sent on one stream.
     MaxStreamData {
         id: u64,
         max: u64,
     },
-    /// So many streams may be opened in all.
+    /// The cumulative limit on opened streams.
     MaxStreams(u64),
     Reset {
         id: u64,
@@ -107,13 +107,13 @@ impl Packet {
     pub(super) fn encode(&self) -> Bytes {
         let mut bytes = [0; PACKET_LEN_MAX];
         let (sum, room) = bytes.split_at_mut(8);
-        let packet = postcard::to_slice(self, room).expect("no packet is filled beyond its limit");
+        let packet = postcard::to_slice(self, room).expect("packets never exceed the maximum size");
         sum.copy_from_slice(&checksum(packet).to_le_bytes());
         let len = sum.len() + packet.len();
         Bytes::copy_from_slice(&bytes[..len])
     }
 
-    /// The packet, or nothing where the bytes were changed on their way.
+    /// Decodes a packet. Returns `None` if the packet is corrupted.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let (sum, packet) = bytes.split_first_chunk::<8>()?;
         if u64::from_le_bytes(*sum) != checksum(packet) {

@@ -1,9 +1,9 @@
-//! Sets of numbers, kept as ranges.
+//! A set of integers stored as ranges.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
-/// A set of numbers as disjoint, non-adjacent ranges: packet numbers, or offsets of a stream.
+/// A set of packet numbers or stream offsets, stored as disjoint, non-adjacent ranges.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ranges(VecDeque<Range<u64>>);
 
@@ -12,13 +12,13 @@ impl Ranges {
         if range.is_empty() {
             return;
         }
-        // Most numbers come in order.
+        // Fast path, because most numbers arrive in order.
         match self.0.back_mut() {
             Some(last) if last.end == range.start => return last.end = range.end,
             Some(last) if last.end > range.start => {}
             _ => return self.0.push_back(range),
         }
-        // All ranges that touch the new one become one with it.
+        // Merge all ranges that overlap or are adjacent to the new one.
         let first = self.0.partition_point(|it| it.end < range.start);
         let end = self.0.partition_point(|it| it.start <= range.end);
         for touched in self.0.drain(first..end) {
@@ -50,7 +50,7 @@ impl Ranges {
         self.0.front().cloned()
     }
 
-    /// From the greatest down.
+    /// Returns the ranges in descending order.
     pub(super) fn descending(&self) -> impl Iterator<Item = Range<u64>> {
         self.0.iter().rev().cloned()
     }

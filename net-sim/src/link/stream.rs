@@ -1,4 +1,4 @@
-//! The two halves of a stream: what waits to be sent or acknowledged, and what waits to be read.
+//! The send and receive buffers of a stream.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -10,21 +10,22 @@ use smalti_core::runtime::StreamError;
 use super::ranges::Ranges;
 use super::{CREDIT_FRACTION, STREAM_WINDOW};
 
-/// The sending half: the bytes from `base` on are kept until they are acknowledged.
+/// The sending half of a stream. Bytes from offset `base` on are retained until they are
+/// acknowledged.
 #[derive(Debug, Default)]
 pub(super) struct SendHalf {
     chunks: VecDeque<Bytes>,
     base: u64,
     end: u64,
-    /// What has never been sent begins here.
+    /// The offset of the first byte that has never been sent.
     next: u64,
     acknowledged: Ranges,
     lost: Ranges,
     finished: bool,
-    /// The end of the stream is to be sent (again).
+    /// Whether the end of the stream must be sent or retransmitted.
     fin_pending: bool,
     fin_acknowledged: bool,
-    /// How far the peer lets this half send.
+    /// The flow control limit granted by the peer.
     pub(super) peer_max: u64,
     pub(super) stopped: Option<CloseCode>,
     reset: bool,
@@ -85,7 +86,8 @@ impl SendHalf {
         }
     }
 
-    /// Forgets all that was to be sent; gives the length that the stream had, where it was still alive.
+    /// Discards all buffered data and returns the final size of the stream. Returns `None` if the
+    /// stream was already reset or delivered.
     pub(super) fn reset(&mut self) -> Option<u64> {
         if self.reset || self.is_delivered() {
             return None;
@@ -105,18 +107,18 @@ impl SendHalf {
         self.finished && self.fin_acknowledged && self.base == self.end
     }
 
-    /// Whether nothing of this half needs to be kept any more.
+    /// Returns whether this half can be dropped.
     pub(super) fn is_done(&self) -> bool {
         self.reset || self.is_delivered()
     }
 
-    /// Whether anything waits to be sent, for the first time or again.
+    /// Returns whether anything is waiting to be sent or retransmitted.
     pub(super) fn has_unsent(&self) -> bool {
         self.next < self.end || self.fin_pending || self.lost.first().is_some()
     }
 
-    /// Returns the next piece to send, of at most `len_max` bytes: its offset, its data, whether it
-    /// ends the stream, and whether it is sent for the first time.
+    /// Returns the next chunk to send, of at most `len_max` bytes. The tuple contains the offset,
+    /// the data, whether the chunk ends the stream, and whether it is sent for the first time.
     pub(super) fn next_piece(&mut self, len_max: usize) -> Option<(u64, Bytes, bool, bool)> {
         if self.reset || len_max == 0 {
             return None;
@@ -184,7 +186,7 @@ impl SendHalf {
         }
     }
 
-    /// The bytes of `range`, which are all kept.
+    /// Returns the bytes in `range`, which must all be buffered.
     fn copy(&self, range: Range<u64>) -> Bytes {
         let mut bytes = Vec::new();
         let mut offset = self.base;
@@ -194,7 +196,7 @@ impl SendHalf {
             let start = range.start.max(chunk_range.start);
             let end = range.end.min(chunk_range.end);
             if start < end {
-                // Both lie within the chunk, whose length is a `usize`.
+                // Both offsets are within the chunk, so they fit in a `usize`.
                 let from = (start - chunk_range.start) as usize;
                 let to = (end - chunk_range.start) as usize;
                 if start == range.start && end == range.end {
@@ -210,19 +212,19 @@ impl SendHalf {
     }
 }
 
-/// The receiving half: pieces wait until those before them are there and have been read.
+/// The receiving half of a stream, which buffers segments until they can be read in order.
 #[derive(Debug)]
 pub(super) struct RecvHalf {
     pieces: BTreeMap<u64, Bytes>,
     read: u64,
-    /// The end of what has arrived.
+    /// The end offset of the furthest data received.
     pub(super) highest: u64,
-    /// How far the peer may send.
+    /// The flow control limit granted to the peer.
     pub(super) max: u64,
     len: Option<u64>,
     reset: Option<CloseCode>,
     pub(super) stopped: bool,
-    /// The end, or the reset, has been read.
+    /// Whether the application has read the end of the stream or its reset.
     ended: bool,
 }
 
@@ -240,10 +242,11 @@ impl RecvHalf {
         }
     }
 
-    /// Takes a piece; gives by how much it moved the end of what has arrived.
+    /// Stores received data and returns the number of bytes by which `highest` advanced.
     ///
     /// # Errors
-    /// What the peer has broken.
+    ///
+    /// Returns a description of the peer's protocol violation.
     pub(super) fn receive(
         &mut self,
         offset: u64,
@@ -252,12 +255,12 @@ impl RecvHalf {
     ) -> Result<u64, &'static str> {
         let end = offset
             .checked_add(data.len() as u64)
-            .ok_or("an offset beyond all streams")?;
+            .ok_or("stream offset overflows")?;
         if end > self.max {
-            return Err("more of a stream than was allowed");
+            return Err("stream flow control limit exceeded");
         }
         if self.len.is_some_and(|len| end > len || fin && end != len) || fin && end < self.highest {
-            return Err("a stream that ends twice");
+            return Err("inconsistent final size of stream");
         }
         if fin {
             self.len = Some(end);
@@ -270,7 +273,7 @@ impl RecvHalf {
         Ok(new)
     }
 
-    /// Keeps of `data` what is neither read nor kept already.
+    /// Buffers the parts of `data` that have not been read or buffered yet.
     fn keep(&mut self, mut offset: u64, mut data: Bytes) {
         let skip = |offset: &mut u64, data: &mut Bytes, until: u64| {
             let len = usize::try_from(until.saturating_sub(*offset)).unwrap_or(usize::MAX);
@@ -303,15 +306,15 @@ impl RecvHalf {
         }
     }
 
-    /// The peer has abandoned the stream at `len` bytes; gives by how much that moves the end of what has
-    /// arrived, and how many bytes will never be read.
+    /// Handles a reset with the final size `len`. Returns the number of bytes by which `highest`
+    /// advanced, and the number of bytes that will never be read.
     pub(super) fn receive_reset(
         &mut self,
         code: CloseCode,
         len: u64,
     ) -> Result<(u64, u64), &'static str> {
         if len < self.highest || len > self.max || self.len.is_some_and(|known| known != len) {
-            return Err("a reset that contradicts what was sent");
+            return Err("reset has an inconsistent final size");
         }
         let new = len - self.highest;
         self.highest = len;
@@ -323,7 +326,8 @@ impl RecvHalf {
         Ok((new, unread))
     }
 
-    /// Reads about `limit` bytes; `None` where nothing is there yet, `Some(None)` at the end.
+    /// Reads up to `limit` bytes (one, if `limit` is zero). Returns `None` if no data is available
+    /// yet, and `Some(None)` at the end of the stream.
     pub(super) fn read(
         &mut self,
         chunks: &mut Vec<Bytes>,
@@ -372,7 +376,7 @@ impl RecvHalf {
                 .is_some_and(|(offset, _)| *offset == self.read)
     }
 
-    /// Wants no more; gives how many bytes that have arrived will never be read.
+    /// Stops reading and returns the number of received bytes that will never be read.
     pub(super) fn stop(&mut self) -> u64 {
         self.stopped = true;
         self.pieces.clear();
@@ -381,7 +385,8 @@ impl RecvHalf {
         unread
     }
 
-    /// A new limit for the peer, once half of the window has been read.
+    /// Returns a new flow control limit for the peer, once `1 / CREDIT_FRACTION` of the window has
+    /// been read.
     pub(super) fn new_max(&mut self) -> Option<u64> {
         if self.len.is_some() || self.stopped {
             return None;
@@ -393,7 +398,7 @@ impl RecvHalf {
         })
     }
 
-    /// Whether nothing of this half needs to be kept any more.
+    /// Returns whether this half can be dropped.
     pub(super) fn is_done(&self) -> bool {
         self.ended || self.stopped && self.len.is_some()
     }

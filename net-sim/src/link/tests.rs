@@ -1,4 +1,4 @@
-//! Two endpoints and a network between them that loses, doubles, delays and changes packets.
+//! Tests endpoints over a network that drops, duplicates, delays and corrupts packets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -27,7 +27,7 @@ fn address(node: usize) -> SocketAddr {
 fn node_of(address: SocketAddr) -> usize {
     match address {
         SocketAddr::V4(address) => usize::from(address.ip().octets()[3]) - 1,
-        SocketAddr::V6(_) => unreachable!("the tests use none"),
+        SocketAddr::V6(_) => unreachable!("the tests use only IPv4"),
     }
 }
 
@@ -97,7 +97,7 @@ impl Net {
         }
     }
 
-    /// Lets the next thing happen, if it is due by `limit`.
+    /// Processes the next packets and timers. Returns `false` if none is due by `limit`.
     fn step(&mut self, limit: SimTime) -> bool {
         self.flush();
         let packet = self.under_way.first_key_value().map(|((at, _), _)| *at);
@@ -143,11 +143,11 @@ impl Net {
         self.endpoints[from].dial(now, Some(peer), vec![address(to)], protocol.into())
     }
 
-    /// A connection from A to B that both know of.
+    /// Establishes a connection from A to B and returns the handles of both ends.
     fn connected(&mut self) -> (Handle, Handle) {
         let mut a = self.dial(A, B, "one");
         self.run(Duration::from_secs(3));
-        // On a rough network a dial may fail.
+        // A dial may fail on a lossy network.
         while !self.events[A].contains(&Event::Connected(a)) {
             self.run(Duration::from_secs(3));
             a = self.dial(A, B, "one");
@@ -263,7 +263,7 @@ fn of_several_addresses_the_right_one_is_found() {
     assert_eq!(net.events[2], []);
 }
 
-/// Sends `sizes` bytes on as many streams and gives what arrives, with when the last of it does.
+/// Sends one stream for each length in `sizes`, checks the received data, and returns it.
 fn transfer(net: &mut Net, sizes: &[usize], limit: Duration) -> BTreeMap<u64, Vec<u8>> {
     let (a, b) = net.connected();
     let content = |stream: u64, size: usize| -> Bytes {
@@ -309,7 +309,7 @@ fn transfer(net: &mut Net, sizes: &[usize], limit: Duration) -> BTreeMap<u64, Ve
             }
         }
     }
-    assert!(open.is_empty(), "streams {open:?} do not end");
+    assert!(open.is_empty(), "streams {open:?} did not finish");
     for (number, size) in sizes.iter().enumerate() {
         let stream = number as u64 * 2;
         assert!(got[&stream] == content(stream, *size), "stream {stream}");
@@ -358,16 +358,16 @@ fn more_than_all_windows_hold_gets_through() {
 
 #[test]
 fn what_is_late_on_a_path_that_varies_is_seldom_sent_again() {
-    // Each packet takes 5 to 100 ms, so that most are overtaken by some.
+    // Each packet takes 5 to 100 ms, so most packets are reordered.
     let mut net = Net::new(1, LinkFaults::default());
     let began = net.now;
     transfer(&mut net, &[2_000_000, 2_000_000], Duration::from_secs(10));
     let needed = 4_000_000 / (PACKET_LEN_MAX as u64 - 100);
-    // One acknowledgement for each packet.
+    // Assume one acknowledgement per packet.
     let sent = net.sequence / 2;
     assert!(
         sent < needed * 2,
-        "{sent} packets in {:?}, where {needed} would have been enough",
+        "sent {sent} packets in {:?}, but only {needed} were needed",
         net.now.since(began)
     );
 }

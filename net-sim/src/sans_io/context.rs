@@ -1,4 +1,4 @@
-//! What an environment works with.
+//! The part of the event loop that an environment can access.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,19 +12,20 @@ use crate::rng::Streams;
 use crate::time::{NodeClock, SimTime};
 use crate::trace::{EventKind, Trace};
 
-/// What is scheduled.
+/// An entry in the event queue.
 pub(super) enum Scheduled<I, T> {
-    /// For the node, whichever its life.
+    /// An input for a node, which is delivered even if the node has restarted.
     Input(NodeIndex, I),
-    /// For this life of the node alone.
+    /// An input that is delivered only to the given boot of the node.
     Reply(NodeIndex, u32, I),
-    /// The node's deadline may have come.
+    /// A wake-up to check the node's deadline.
     Timer(NodeIndex, u32),
-    /// The slow node has taken its time for an input, if it is still in this life.
+    /// The end of a slow node's processing delay for one input. Ignored if the node has crashed
+    /// since.
     Turn(NodeIndex, u32),
-    /// For the environment.
+    /// An event for the environment.
     Event(T),
-    /// A fault of the schedule, by its place there.
+    /// A scheduled fault, identified by its index.
     Fault(usize),
 }
 
@@ -35,8 +36,11 @@ pub(super) struct NodeStatus {
     pub(super) clock: NodeClock,
 }
 
-/// What the [`Environment`](super::Environment) works with: time, the queue of what is to happen, the
-/// faults of the network, randomness and the trace.
+/// The services that the event loop provides to an [`Environment`](super::Environment).
+///
+/// The context gives access to the clocks, the event queue, the network faults, the random streams
+/// and the trace. `I` is the input type of the state machines, and `T` is the event type of the
+/// environment. See the [module documentation](super) for an example.
 pub struct Context<I, T> {
     pub(super) now: SimTime,
     pub(super) queue: Queue<Scheduled<I, T>>,
@@ -54,31 +58,43 @@ impl<I, T> std::fmt::Debug for Context<I, T> {
 }
 
 impl<I, T> Context<I, T> {
-    /// The present.
+    /// Returns the current simulated time.
     #[must_use]
     pub const fn now(&self) -> SimTime {
         self.now
     }
 
-    /// What the monotonic clock of `node` shows.
+    /// Returns the time on the monotonic clock of `node`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `node` does not exist.
     #[must_use]
     pub fn monotonic(&self, node: NodeIndex) -> Instant {
         self.nodes[node.0 as usize].clock.monotonic(self.now)
     }
 
-    /// What the wall clock of `node` shows.
+    /// Returns the time on the wall clock of `node`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `node` does not exist.
     #[must_use]
     pub fn wall(&self, node: NodeIndex) -> WallTime {
         self.nodes[node.0 as usize].clock.wall(self.now)
     }
 
-    /// Which life `node` is in: how often it has been started again.
+    /// Returns the boot number of `node`, which starts at zero and increases with each crash.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `node` does not exist.
     #[must_use]
     pub fn boot(&self, node: NodeIndex) -> u32 {
         self.nodes[node.0 as usize].life
     }
 
-    /// Whether `node` has not crashed. A paused node is up.
+    /// Returns `true` if `node` is running. A paused node counts as running.
     #[must_use]
     pub fn is_up(&self, node: NodeIndex) -> bool {
         self.nodes
@@ -86,7 +102,7 @@ impl<I, T> Context<I, T> {
             .is_some_and(|status| status.up)
     }
 
-    /// Whether `node` stands still.
+    /// Returns `true` if `node` is paused.
     #[must_use]
     pub fn is_paused(&self, node: NodeIndex) -> bool {
         self.nodes
@@ -94,62 +110,73 @@ impl<I, T> Context<I, T> {
             .is_some_and(|status| status.paused)
     }
 
-    /// How many nodes there are.
+    /// Returns the number of nodes.
     #[must_use]
     pub fn nodes_count(&self) -> u32 {
-        // Nodes are numbered by `u32`.
+        // The count fits, because node indices are `u32`.
         self.nodes.len() as u32
     }
 
-    /// The faults of the network.
+    /// Returns the layer that applies network faults.
     pub const fn faults(&mut self) -> &mut FaultLayer {
         &mut self.faults
     }
 
-    /// The random streams of the run.
+    /// Returns the random streams of the run.
     #[must_use]
     pub const fn streams(&self) -> &Streams {
         &self.streams
     }
 
-    /// The streams of one node in its present life, for its machine.
+    /// Returns the random streams for the current boot of `node`, for use by its state machine.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `node` does not exist.
     #[must_use]
     pub fn streams_of(&self, node: NodeIndex) -> Streams {
         self.streams
             .branch(&format!("{node} life {}", self.boot(node)))
     }
 
-    /// Hands `input` to `node` now, once what is being carried out has been. Inputs of a crashed node
-    /// vanish.
+    /// Delivers `input` to `node` at the current time, after the current step. The input is dropped
+    /// if the node is down.
     pub fn deliver(&mut self, node: NodeIndex, input: I) {
         self.due.push_back((node, input));
     }
 
-    /// Hands `input` to `node` after `delay`, whichever life it is in by then, as a network does.
+    /// Delivers `input` to `node` after `delay`. Like a network packet, the input arrives even if
+    /// the node has restarted in the meantime.
     pub fn deliver_after(&mut self, delay: Duration, node: NodeIndex, input: I) {
         self.queue
             .push(self.now + delay, Scheduled::Input(node, input));
     }
 
-    /// Hands `input` to `node` at `at`, whichever life it is in by then.
+    /// Delivers `input` to `node` at time `at`, even if the node has restarted in the meantime.
     pub fn deliver_at(&mut self, at: SimTime, node: NodeIndex, input: I) {
         self.queue
             .push(at.max(self.now), Scheduled::Input(node, input));
     }
 
-    /// Hands `input` to `node` after `delay` unless it crashes before, as its own disk does.
+    /// Delivers `input` to `node` after `delay`. Like the result of a disk write, the input is
+    /// dropped if the node crashes first.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `node` does not exist.
     pub fn reply_after(&mut self, delay: Duration, node: NodeIndex, input: I) {
         let life = self.boot(node);
         self.queue
             .push(self.now + delay, Scheduled::Reply(node, life, input));
     }
 
-    /// Gives `event` back to the environment at `at`.
+    /// Schedules a call of [`Environment::event`](super::Environment::event) with `event` at time
+    /// `at`.
     pub fn schedule(&mut self, at: SimTime, event: T) {
         self.queue.push(at.max(self.now), Scheduled::Event(event));
     }
 
-    /// Puts something into the trace that is neither input nor timer.
+    /// Records a custom event in the trace. Inputs and timeouts are recorded automatically.
     pub fn trace(
         &mut self,
         node: NodeIndex,
@@ -161,12 +188,15 @@ impl<I, T> Context<I, T> {
     }
 }
 
-/// A network of datagrams: each is lost, duplicated and delayed by itself, as the fault layer says.
+/// An unreliable network, in which the fault layer drops, duplicates and delays each datagram
+/// independently.
+///
+/// See the [module documentation](super) for an example.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Datagrams;
 
 impl Datagrams {
-    /// Sends `input`, of `len` bytes, from one node to another.
+    /// Sends `input` from one node to another as a datagram of `len` bytes.
     pub fn send<I: Clone, T>(
         &self,
         from: NodeIndex,
@@ -176,7 +206,7 @@ impl Datagrams {
         context: &mut Context<I, T>,
     ) {
         let copies = context.faults.packet(context.now, from, to, len);
-        // A corrupt datagram fails its checksum: it is lost.
+        // A corrupted datagram would fail its checksum, so it is dropped.
         if copies.corrupt.is_some() {
             return;
         }

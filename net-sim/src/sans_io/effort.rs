@@ -1,24 +1,24 @@
-//! How much a run takes, and when it is too much.
+//! Detects livelocks by limiting the number of steps per unit of simulated time.
 
 use crate::NodeIndex;
 use crate::time::SimTime;
 
-/// Steps within one nanosecond, at most. Machines that exchange more messages without any time passing, or
-/// whose deadline stays in the past, would go on forever.
+/// The maximum number of steps within one nanosecond. Without this limit, a run would never end if
+/// its state machines exchanged messages with no delay or kept a deadline in the past.
 const AT_ONCE_MAX: u64 = 1_000_000;
-/// Steps within one second, at most, where nothing else is asked for.
+/// The default maximum number of steps per simulated second.
 const PER_SECOND_MAX: u64 = 10_000_000;
 
-/// Counts what is handled, by the second of the run, and stops a run that runs away.
+/// Counts the steps in each simulated second, and fails a run that exceeds the limit.
 pub(super) struct Effort {
     limit: u64,
-    /// The moment of the last step.
+    /// The time of the last step.
     now: SimTime,
     at_once: u64,
-    /// The second of the run that is being counted, and what was handled in it.
+    /// The simulated second being counted. `steps` is the number of steps in that second.
     second: u64,
     steps: u64,
-    /// The same for each node.
+    /// The number of steps of each node in the current second.
     by_node: Vec<u64>,
     most: u64,
 }
@@ -42,15 +42,17 @@ impl Effort {
         self.limit = steps;
     }
 
-    /// Steps of the busiest second so far.
+    /// Returns the number of steps in the busiest second so far.
     pub(super) const fn most(&self) -> u64 {
         self.most
     }
 
-    /// Something is handled, by a node or by the environment; `what` tells of it if it is one too many.
+    /// Counts one step of a node or of the environment. `what` describes the step for the panic
+    /// message.
     ///
     /// # Panics
-    /// Where the run has run away: that is a defect of the machines, found.
+    ///
+    /// Panics if a limit is exceeded, which indicates a bug in the state machines.
     pub(super) fn count(
         &mut self,
         now: SimTime,
@@ -79,18 +81,18 @@ impl Effort {
         }
         assert!(
             self.at_once < AT_ONCE_MAX,
-            "at {now} the machines go on and on without any time passing: {}",
+            "livelock at {now}: the state machines keep running without any time passing: {}",
             self.tell(&what())
         );
         assert!(
             self.steps <= self.limit,
-            "at {now} the machines run away, with more than {} steps in a second: {}",
+            "livelock at {now}: more than {} steps in one simulated second: {}",
             self.limit,
             self.tell(&what())
         );
     }
 
-    /// The node that was busiest, and with what the run ended.
+    /// Describes the busiest node and the last step.
     fn tell(&self, what: &str) -> String {
         let numbered = (0..).map(NodeIndex).zip(&self.by_node);
         match numbered.max_by_key(|(_, steps)| **steps) {

@@ -1,27 +1,34 @@
-//! The bare event loop: machines, with no executor and no sockets between them.
+//! A deterministic event loop for sans-IO state machines, with no executor and no sockets.
 //!
 //! An [`EventLoop`] holds any number of nodes, each with one [`Machine`]. Its [`Environment`]
 //! converts the outputs of the state machines into later inputs, such as a delivered message or a
-//! completed disk write. All events are in one queue, ordered by time and then by insertion, so the
-//! seed determines the run.
+//! completed disk write. An environment can model its network with reliable [`Links`] or unreliable
+//! [`Datagrams`].
 //!
-//! [`Links`] and [`Datagrams`] are the networks that environments are made with.
+//! # Guarantees
+//!
+//! All events are in one queue, ordered by time and then by insertion. If the state machines and
+//! the environment are deterministic, the seed therefore determines the run.
+//!
+//! # Examples
 //!
 //! ```
+//! use std::time::Duration;
+//!
+//! use smalti::primitives::Instant;
 //! use smalti_base::Machine;
-//! use smalti_core::time::{Duration, Instant};
 //! use smalti_sim::NodeIndex;
 //! use smalti_sim::sans_io::{Context, Datagrams, Environment, EventLoop};
 //! use smalti_sim::time::SimTime;
 //!
-//! /// Passes on what it hears, one smaller each time.
-//! struct Relay { next: NodeIndex, output: Option<(NodeIndex, u64)>, heard: u64 }
+//! /// Decrements each number that it receives and forwards the result.
+//! struct Relay { next: NodeIndex, output: Option<(NodeIndex, u64)>, received: u64 }
 //!
 //! impl Machine for Relay {
 //!     type Input = u64;
 //!     type Output = (NodeIndex, u64);
 //!     fn handle(&mut self, _: Instant, number: u64) {
-//!         self.heard += 1;
+//!         self.received += 1;
 //!         self.output = number.checked_sub(1).map(|less| (self.next, less));
 //!     }
 //!     fn handle_timeout(&mut self, _: Instant) {}
@@ -36,22 +43,22 @@
 //! impl Environment<Relay> for Ring {
 //!     type Event = ();
 //!     fn start(&mut self, node: NodeIndex, _: u32, _: &mut Context<u64, ()>) -> Relay {
-//!         Relay { next: NodeIndex((node.0 + 1) % 3), output: None, heard: 0 }
+//!         Relay { next: NodeIndex((node.0 + 1) % 3), output: None, received: 0 }
 //!     }
-//!     fn output(&mut self, node: NodeIndex, output: (NodeIndex, u64), context: &mut Context<u64, ()>) {
-//!         self.datagrams.send(node, output.0, output.1, 8, context);
+//!     fn output(&mut self, node: NodeIndex, output: (NodeIndex, u64), cx: &mut Context<u64, ()>) {
+//!         self.datagrams.send(node, output.0, output.1, 8, cx);
 //!     }
 //!     fn event(&mut self, (): (), _: &mut Context<u64, ()>) {}
 //!     fn digest(input: &u64) -> u64 { *input }
 //! }
 //!
-//! let mut world = EventLoop::new(7, Ring::default());
-//! let first = world.add_node();
-//! world.add_node();
-//! world.add_node();
-//! world.input(first, 30);
-//! world.run_until(SimTime::from(Duration::from_secs(10)));
-//! assert_eq!(world.machine(first).unwrap().heard, 11);
+//! let mut event_loop = EventLoop::new(7, Ring::default());
+//! let first = event_loop.add_node();
+//! event_loop.add_node();
+//! event_loop.add_node();
+//! event_loop.input(first, 30);
+//! event_loop.run_until(SimTime::from(Duration::from_secs(10)));
+//! assert_eq!(event_loop.machine(first).unwrap().received, 11);
 //! ```
 
 mod context;
@@ -70,13 +77,17 @@ pub use world::EventLoop;
 use crate::NodeIndex;
 use crate::faults::Fault;
 
-/// What surrounds the machines: it makes them, and turns what they want done into what happens next.
+/// The simulated I/O layer, which creates the state machines and executes their outputs.
+///
+/// See the [module documentation](self) for an example.
 pub trait Environment<M: Machine> {
-    /// What the environment schedules for itself, for example a packet on its way.
+    /// An event that the environment schedules for itself, such as a packet in flight.
     type Event;
 
-    /// Makes the machine of `node`, which starts for the `life`-th time (from 0). What outlives a crash,
-    /// such as the contents of its disk, is for the environment to keep and to hand over here.
+    /// Creates the state machine of `node`. `life` is the boot number, starting at zero.
+    ///
+    /// The environment must retain any state that survives a crash, such as the contents of a disk,
+    /// and pass it to the new state machine.
     fn start(
         &mut self,
         node: NodeIndex,
@@ -84,7 +95,7 @@ pub trait Environment<M: Machine> {
         context: &mut Context<M::Input, Self::Event>,
     ) -> M;
 
-    /// Carries out what the machine of `node` wants done.
+    /// Executes an output of the state machine of `node`.
     fn output(
         &mut self,
         node: NodeIndex,
@@ -92,16 +103,19 @@ pub trait Environment<M: Machine> {
         context: &mut Context<M::Input, Self::Event>,
     );
 
-    /// An event that the environment has scheduled is due.
+    /// Handles an event that was scheduled with [`Context::schedule`].
     fn event(&mut self, event: Self::Event, context: &mut Context<M::Input, Self::Event>);
 
-    /// A fault has just struck; the world has applied it to its nodes and to the fault layer.
+    /// Handles an injected fault, after the event loop has applied it to the nodes and the fault
+    /// layer. Does nothing by default.
     fn fault(&mut self, fault: &Fault, context: &mut Context<M::Input, Self::Event>) {
         let _ = (fault, context);
     }
 
-    /// The machine of `node` has handled something, and its outputs have been carried out. The place for
-    /// invariants that span nodes: panics where one does not hold.
+    /// Runs after each step of `node`, once its outputs have been executed. Does nothing by
+    /// default.
+    ///
+    /// Override this method to assert invariants that span several nodes.
     fn stepped(
         &mut self,
         node: NodeIndex,
@@ -111,11 +125,11 @@ pub trait Environment<M: Machine> {
         let _ = (node, machine, context);
     }
 
-    /// The digest of `input` for the trace; [`trace::digest`](crate::trace::digest) makes one of anything
-    /// that is `Hash`.
+    /// Returns the digest of `input` for the trace. Use [`trace::digest`](crate::trace::digest) for
+    /// any type that implements `Hash`.
     fn digest(input: &M::Input) -> u64;
 
-    /// `input` as text, for a recorded trace.
+    /// Formats `input` for a recorded trace. Returns an empty string by default.
     fn describe(input: &M::Input) -> String {
         let _ = input;
         String::new()

@@ -1,12 +1,13 @@
-//! What is to happen, in order.
+//! The event queue.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use crate::time::SimTime;
 
-/// A queue ordered by time and, within one nanosecond, by when an item was put in. The heap moves
-/// small entries; the items stay where they are, and their places are used again.
+/// A priority queue ordered by time and then by insertion.
+///
+/// The heap contains only small keys. The items are stored in reusable slots and never move.
 pub(super) struct Queue<T> {
     heap: BinaryHeap<Reverse<(SimTime, u64, u32)>>,
     slots: Vec<Option<T>>,
@@ -32,7 +33,7 @@ impl<T> Queue<T> {
             }
             None => {
                 self.slots.push(Some(item));
-                u32::try_from(self.slots.len() - 1).expect("four billion things are to happen")
+                u32::try_from(self.slots.len() - 1).expect("the queue has fewer than 2^32 events")
             }
         };
         self.heap.push(Reverse((at, self.sequence, slot)));

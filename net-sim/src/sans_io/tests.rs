@@ -1,4 +1,4 @@
-//! The loop and its networks, with toy machines.
+//! Tests the event loop and its networks with toy state machines.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -20,7 +20,7 @@ const fn at(millis: u64) -> SimTime {
     SimTime::from_nanos(millis * 1_000_000)
 }
 
-/// A machine that does what it is told over links, and notes what it hears and when.
+/// A state machine that executes link commands and records its inputs with their times.
 #[derive(Default)]
 struct Talker {
     outputs: VecDeque<Do>,
@@ -94,7 +94,7 @@ struct Wires {
     links: Links<u32>,
     last: Option<LinkId>,
     sent: u32,
-    /// Where set, what is sent on a link is numbered by the link.
+    /// If set, messages are replaced by consecutive numbers for each link and sender.
     numbered: Option<BTreeMap<(LinkId, NodeIndex), u32>>,
 }
 
@@ -152,7 +152,7 @@ fn talk(links: LinkFaults) -> Talk {
     world
 }
 
-/// Two nodes 10 ms apart, and a link from the first to the second that both know of.
+/// Creates two nodes with 10 ms of latency, and an open link from the first to the second.
 fn linked() -> (Talk, LinkId) {
     linked_over(LinkFaults::constant(Duration::from_millis(10)))
 }
@@ -185,7 +185,7 @@ fn numbers(world: &Talk, node: NodeIndex) -> Vec<u32> {
     heard(world, node).into_iter().filter_map(number).collect()
 }
 
-/// When the end at `node` closed, in milliseconds, and why.
+/// Returns the time in milliseconds at which the end at `node` closed, and the reason.
 fn closed(world: &Talk, node: NodeIndex) -> Option<(u64, LinkClosed)> {
     world
         .machine(node)?
@@ -247,7 +247,7 @@ fn a_short_partition_only_delays() {
     world.apply(Fault::Partition(vec![A], vec![B]));
     world.input(A, Hear::Do(Do::Send(link, 2)));
     world.run_until(at(6_000));
-    // What was on the wire arrived.
+    // The message that was already in flight arrived.
     assert_eq!(numbers(&world, B), [1]);
     world.apply(Fault::RepairAll);
     world.input(A, Hear::Do(Do::Send(link, 3)));
@@ -433,7 +433,7 @@ fn a_slow_node_hears_one_thing_after_the_other_and_all_in_order() {
     world.apply(Fault::Resume(B));
     assert_eq!(heard_after(&mut world, 399), [0, 1]);
     assert_eq!(heard_after(&mut world, 450), [0, 1, 2]);
-    // It ends what it is at, and then has caught up.
+    // The node finishes the current input at the slow rate, and then catches up.
     world.apply(Fault::SlowNode(B, Duration::ZERO));
     world.input(A, Hear::Do(Do::Send(link, 5)));
     assert_eq!(heard_after(&mut world, 499), [0, 1, 2]);
@@ -476,7 +476,8 @@ fn messages_that_take_no_time_and_never_end_are_reported() {
     world.run_until(at(2));
 }
 
-/// Two that answer each other for ever, a millisecond apart.
+/// A state machine that replies to every message. Two of them exchange one message per millisecond
+/// forever.
 struct Echo {
     outputs: Vec<u64>,
 }
@@ -546,14 +547,15 @@ fn a_run_within_its_limit_of_effort_goes_on() {
 
 #[test]
 #[should_panic(
-    expected = "the machines run away, with more than 999 steps in a second: n1 took 500 of them, \
-                and the last was an input of n1: echo 999"
+    expected = "more than 999 steps in one simulated second: n1 took 500 of them, and the last \
+                was an input of n1: echo 999"
 )]
 fn a_run_that_runs_away_fails_with_who_and_what() {
     echoes(999);
 }
 
-/// A crowd that talks under whatever faults the seed brings; the trace is all that is looked at.
+/// Runs eight nodes with random link traffic under the faults derived from `seed`, or under
+/// `schedule` if it is set.
 fn crowd(seed: u64, schedule: Option<&FaultSchedule>) -> Talk {
     let numbered = Some(BTreeMap::new());
     let mut world = EventLoop::new(
@@ -632,7 +634,7 @@ fn whatever_the_faults_a_link_opens_once_and_its_messages_have_no_gap() {
                     }
                     LinkInput::Message(link, _, number) => {
                         messages += 1;
-                        let expected = open.get_mut(link).expect("only open links speak");
+                        let expected = open.get_mut(link).expect("messages arrive only on open links");
                         assert_eq!(number, expected, "seed {seed} {link:?}");
                         *expected += 1;
                     }
@@ -665,7 +667,7 @@ fn a_recorded_trace_shows_what_happened() {
     );
 }
 
-/// Counts what it hears.
+/// A state machine that counts how often it receives each number.
 #[derive(Default)]
 struct Counter(BTreeMap<u32, u32>);
 

@@ -1,4 +1,4 @@
-//! The loop itself.
+//! The event loop.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,26 +16,29 @@ use crate::rng::Streams;
 use crate::time::{NodeClock, SimTime};
 use crate::trace::{EventKind, Trace, digest};
 
-/// Inputs that wait for a paused or slow node, at most; more are dropped, as by a socket whose buffer is full.
+/// The maximum number of inputs queued for a paused or slow node. Further inputs are dropped, as
+/// with a full socket buffer.
 const BACKLOG_MAX: usize = 65_536;
 
 struct Node<M: Machine> {
-    /// `None` while the node is down.
+    /// The state machine, or `None` while the node is down.
     machine: Option<M>,
-    /// The earliest wake-up in the queue; later ones there are stale.
+    /// The time of the earliest queued wake-up. Later queued wake-ups are stale.
     wake_at: SimTime,
     crash_after: Option<u32>,
-    /// What came while the node was paused.
+    /// The inputs that arrived while the node was paused.
     backlog: VecDeque<M::Input>,
-    /// How long it takes for an input; zero unless it is slow.
+    /// The processing time per input, which is zero unless the node is slow.
     cost: Duration,
-    /// It is at an input, and a [`Scheduled::Turn`] is on its way.
+    /// Whether the node is processing an input, which ends with a [`Scheduled::Turn`].
     is_busy: bool,
-    /// What waits for its turn on the slow node.
+    /// The inputs waiting to be processed by a slow node.
     queued: VecDeque<M::Input>,
 }
 
-/// Nodes, each with one machine, in an environment. See the [module](super).
+/// A deterministic event loop that runs one state machine per node in an [`Environment`].
+///
+/// See the [module documentation](super) for an example.
 pub struct EventLoop<M: Machine, E: Environment<M>> {
     nodes: Vec<Node<M>>,
     environment: E,
@@ -52,7 +55,7 @@ impl<M: Machine, E: Environment<M>> std::fmt::Debug for EventLoop<M, E> {
 }
 
 impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
-    /// A world without nodes and without faults.
+    /// Creates an event loop with no nodes and no faults. All randomness is derived from `seed`.
     #[must_use]
     pub fn new(seed: u64, environment: E) -> Self {
         let streams = Streams::new(seed);
@@ -75,22 +78,24 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
         }
     }
 
-    /// Fails the run where its nodes together handle more than `steps` inputs and timeouts within one
-    /// second of its time, the 10 million of the default otherwise. A run in which machines set each other
-    /// off without end then ends, and with words, where it would go on for hours of the processor.
+    /// Sets the maximum number of inputs, timeouts and environment events per simulated second,
+    /// across all nodes. The default is 10 million.
     ///
-    /// Choose a multiple of the value that [`EventLoop::busiest_second`] returns for a correct run.
+    /// A run that exceeds the limit panics with a diagnostic. This detects a livelock that would
+    /// otherwise consume hours of CPU time. Choose a multiple of the value that
+    /// [`EventLoop::busiest_second`] returns for a correct run.
     pub const fn limit_effort(&mut self, steps: u64) {
         self.effort.limit(steps);
     }
 
-    /// How many inputs and timeouts were handled in the busiest second so far.
+    /// Returns the number of inputs, timeouts and environment events in the busiest simulated
+    /// second so far.
     #[must_use]
     pub const fn busiest_second(&self) -> u64 {
         self.effort.most()
     }
 
-    /// Adds a node and starts it now.
+    /// Adds a node, starts it immediately and returns its index.
     pub fn add_node(&mut self) -> NodeIndex {
         let node = NodeIndex(self.context.nodes_count());
         self.nodes.push(Node {
@@ -114,7 +119,7 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
         node
     }
 
-    /// Sets how the network behaves, and lets the faults of `schedule` strike when they are due.
+    /// Applies the link properties of `schedule` and schedules its faults.
     pub fn add_faults(&mut self, schedule: &FaultSchedule) {
         self.apply(Fault::Links(schedule.links));
         for event in &schedule.events {
@@ -126,24 +131,28 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
         }
     }
 
-    /// Lets `fault` strike now.
+    /// Injects `fault` immediately.
     pub fn apply(&mut self, fault: Fault) {
         self.strike(fault);
         self.settle();
     }
 
-    /// Hands `input` to `node` now.
+    /// Delivers `input` to `node` immediately.
     pub fn input(&mut self, node: NodeIndex, input: M::Input) {
         self.context.deliver(node, input);
         self.settle();
     }
 
-    /// Hands `input` to `node` at `at`.
+    /// Schedules the delivery of `input` to `node` at time `at`.
     pub fn input_at(&mut self, at: SimTime, node: NodeIndex, input: M::Input) {
         self.context.deliver_at(at, node, input);
     }
 
-    /// Lets the next thing happen. `false` where nothing is left to happen.
+    /// Advances the time to the next event and processes it. Returns `false` if the queue is empty.
+    ///
+    /// # Panics
+    ///
+    /// Panics if an invariant is violated or the [step limit](Self::limit_effort) is exceeded.
     pub fn step(&mut self) -> bool {
         let Some((at, scheduled)) = self.context.queue.pop() else {
             return false;
@@ -181,7 +190,11 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
         true
     }
 
-    /// Lets everything happen that is due up to `until`, which becomes the present.
+    /// Processes all events up to and including time `until`, and advances the clock to that time.
+    ///
+    /// # Panics
+    ///
+    /// Panics under the same conditions as [`step`](Self::step).
     pub fn run_until(&mut self, until: SimTime) {
         while self
             .context
@@ -194,8 +207,12 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
         self.context.now = self.context.now.max(until);
     }
 
-    /// Lets things happen until `done` holds, asked after each step. `false` where it did not hold by
-    /// `limit`.
+    /// Processes events until `done` returns `true`, checking it after each step. Returns `false`
+    /// if the time reaches `limit` first.
+    ///
+    /// # Panics
+    ///
+    /// Panics under the same conditions as [`step`](Self::step).
     pub fn run_until_holds(&mut self, limit: SimTime, done: impl Fn(&Self) -> bool) -> bool {
         while !done(self) {
             if self
@@ -212,59 +229,59 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
         true
     }
 
-    /// The present.
+    /// Returns the current simulated time.
     #[must_use]
     pub const fn now(&self) -> SimTime {
         self.context.now
     }
 
-    /// The machine of `node`, or nothing while it is down.
+    /// Returns the state machine of `node`, or `None` if the node is down.
     #[must_use]
     pub fn machine(&self, node: NodeIndex) -> Option<&M> {
         self.nodes.get(node.0 as usize)?.machine.as_ref()
     }
 
-    /// The machines of all nodes that are up.
+    /// Returns the state machines of all running nodes.
     pub fn machines(&self) -> impl Iterator<Item = (NodeIndex, &M)> {
         let numbered = (0..).map(NodeIndex).zip(&self.nodes);
         numbered.filter_map(|(index, node)| Some((index, node.machine.as_ref()?)))
     }
 
-    /// The environment.
+    /// Returns the environment.
     #[must_use]
     pub const fn environment(&self) -> &E {
         &self.environment
     }
 
-    /// The environment and what it works with, for example to schedule something from outside.
+    /// Returns the environment and its context, for example to schedule an event from a test.
     pub const fn environment_mut(&mut self) -> (&mut E, &mut Context<M::Input, E::Event>) {
         (&mut self.environment, &mut self.context)
     }
 
-    /// What the environment works with.
+    /// Returns the environment's context.
     #[must_use]
     pub const fn context(&self) -> &Context<M::Input, E::Event> {
         &self.context
     }
 
-    /// The trace so far.
+    /// Returns the trace of the run so far.
     #[must_use]
     pub const fn trace(&self) -> &Trace {
         &self.context.trace
     }
 
-    /// The trace, for example to ask it to record lines.
+    /// Returns the trace mutably, for example to enable the recording of lines.
     pub const fn trace_mut(&mut self) -> &mut Trace {
         &mut self.context.trace
     }
 
-    /// Every fault that has struck, and when: a schedule that does the same again.
+    /// Returns all faults injected so far, with their times. They can be replayed as a schedule.
     #[must_use]
     pub fn recorded_faults(&self) -> &[FaultEvent] {
         &self.recorded_faults
     }
 
-    /// Handles what is due now, until nothing is.
+    /// Delivers the inputs that are due immediately, until none is left.
     fn settle(&mut self) {
         while let Some((node, input)) = self.context.due.pop_front() {
             self.arrive(node, input);
@@ -290,7 +307,7 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
         let Some(node) = self.nodes.get_mut(index.0 as usize) else {
             return;
         };
-        // Nothing overtakes what has come while the node was slow.
+        // An input must not overtake those that were queued while the node was slow.
         if node.cost.is_zero() && node.queued.is_empty() {
             return self.handle(index, input);
         }
@@ -300,7 +317,7 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
         }
     }
 
-    /// The slow node begins with the next input that waits, unless it is at one.
+    /// Starts the processing delay for a slow node's next input, unless the node is busy.
     fn begin_turn(&mut self, index: NodeIndex) {
         let node = &mut self.nodes[index.0 as usize];
         if !node.queued.is_empty() && !std::mem::replace(&mut node.is_busy, true) {
@@ -345,14 +362,15 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
         self.drain(index);
     }
 
-    /// The deadline of `index` may have come: it may also have been moved since.
+    /// Fires the timeout of `index` if it has expired, or schedules another wake-up if the deadline
+    /// has moved.
     fn wake(&mut self, index: NodeIndex) {
         let node = &mut self.nodes[index.0 as usize];
         let status = &self.context.nodes[index.0 as usize];
         let Some(machine) = &mut node.machine else {
             return;
         };
-        // A paused node looks at its deadlines when it goes on.
+        // A paused node checks its deadline when it resumes.
         if status.paused {
             return;
         }
@@ -377,7 +395,7 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
         }
     }
 
-    /// Carries out what the machine wants done, checks it, and notes when it is to be woken.
+    /// Executes the outputs of the state machine, checks invariants and schedules the next wake-up.
     fn drain(&mut self, index: NodeIndex) {
         let node = &mut self.nodes[index.0 as usize];
         let Some(machine) = &mut node.machine else {
@@ -410,8 +428,8 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
             status.life,
         );
         let node = &mut self.nodes[index.0 as usize];
-        // A wake-up that comes earlier than needed looks again; so deadlines that only move away,
-        // as most do, cost nothing.
+        // An early wake-up reschedules itself. Postponing a deadline, which is the common case,
+        // therefore needs no queue operation.
         if at < node.wake_at {
             node.wake_at = at;
             self.context.queue.push(at, Scheduled::Timer(index, life));
@@ -450,7 +468,8 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
             Fault::Drift(index, ppm) => {
                 if let Some(status) = self.context.nodes.get_mut(index.0 as usize) {
                     status.clock.set_drift(now, *ppm);
-                    // The deadline is the same on the node's clock, and another on ours.
+                    // The deadline is unchanged on the node's clock, but now maps to a different
+                    // simulated time.
                     self.nodes[index.0 as usize].wake_at = SimTime::NEVER;
                     self.look_at_deadline(*index);
                 }
@@ -480,7 +499,8 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
             | Fault::ForgetMappings(_)
             | Fault::Relocate(_) => {}
         }
-        // A crash has told the environment itself, since it may also come in the midst of a step.
+        // `crash` notifies the environment itself, because a crash can also occur in the middle of
+        // a step.
         if !matches!(fault, Fault::Crash(_)) {
             self.environment.fault(&fault, &mut self.context);
         }
@@ -502,7 +522,7 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
         let status = &mut self.context.nodes[index.0 as usize];
         status.up = false;
         status.paused = false;
-        // The life ends here, so that replies under way to it are dropped.
+        // Increment the boot number now, so that pending replies are dropped.
         status.life += 1;
         self.context
             .trace(index, EventKind::Fault, 0, || "is down".to_owned());
@@ -526,7 +546,7 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
         };
         if std::mem::take(&mut status.paused) {
             let node = &mut self.nodes[index.0 as usize];
-            // What still waits for its turn has come later.
+            // The inputs in `queued` arrived after those in `backlog`.
             for input in node.backlog.drain(..).chain(node.queued.drain(..)) {
                 self.context.deliver(index, input);
             }

@@ -1,10 +1,11 @@
-//! Faults that belong together, so that they are left out together.
+//! Groups related faults, so that shrinking removes them together.
 
 use std::time::Duration;
 
 use crate::faults::{Fault, FaultEvent};
 
-/// For each event, the place of the one with which its trouble began: a restart belongs to its crash.
+/// Returns, for each event, the index of the event that started its episode. For example, a restart
+/// maps to the preceding crash.
 pub(super) fn episodes(events: &[FaultEvent]) -> Vec<usize> {
     let mut open: Vec<usize> = Vec::new();
     let mut begun_by = |(place, event): (usize, &FaultEvent)| {
@@ -17,7 +18,8 @@ pub(super) fn episodes(events: &[FaultEvent]) -> Vec<usize> {
     events.iter().enumerate().map(&mut begun_by).collect()
 }
 
-/// For each event, the place of the first one with which trouble of its kind began: all crashes and restarts belong together.
+/// Returns, for each event, the index of the first event that started an episode of the same kind.
+/// For example, all crashes and restarts form one group.
 pub(super) fn kinds(events: &[FaultEvent]) -> Vec<usize> {
     let kind = |place: usize| std::mem::discriminant(&events[place].fault);
     let first = |begun| (0..begun).find(|place| kind(*place) == kind(begun));
@@ -27,7 +29,7 @@ pub(super) fn kinds(events: &[FaultEvent]) -> Vec<usize> {
         .collect()
 }
 
-/// Whether `end` takes back what `begin` did.
+/// Returns whether `end` reverts `begin`.
 fn ends(end: &Fault, begin: &Fault) -> bool {
     match (begin, end) {
         (Fault::Crash(node) | Fault::CrashAfter(node, _), Fault::Restart(same))

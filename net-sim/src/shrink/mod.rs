@@ -1,12 +1,34 @@
-//! The least with which a run still fails.
+//! Utilities for shrinking a failing run to a minimal one.
+//!
+//! [`minimize`] removes the items that a failure does not depend on. [`kind_of`] normalizes failure
+//! messages, so that a caller can check that a smaller run still fails for the same reason.
+//!
+//! # Examples
+//!
+//! ```
+//! use smalti_sim::shrink::{kind_of, minimize};
+//!
+//! let run = |keys: &[u32]| keys.contains(&7).then(|| format!("lost 1 of {} keys", keys.len()));
+//! let keys: Vec<u32> = (0..100).collect();
+//! let kind = kind_of(&run(&keys).unwrap());
+//!
+//! let minimal = minimize(keys, |keys| run(keys).is_some_and(|cause| kind_of(&cause) == kind));
+//! assert_eq!(minimal, [7]);
+//! ```
 
 mod episodes;
 mod search;
 
 pub(crate) use self::search::{Failed, Runner, search};
 
-/// Leaves out all that can be left out, in ever smaller parts, until no single one can (Zeller and Hildebrandt, Simplifying and Isolating
-/// Failure-Inducing Input, 2002, section 3). `fails` says whether a run still fails with what is left.
+/// Returns a minimal subsequence of `all` for which `fails` returns `true`.
+///
+/// `all` itself must fail. The function uses delta debugging, which removes progressively smaller
+/// chunks (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input", 2002,
+/// section 3). No single item can be removed from the result, but a smaller failing subsequence may
+/// exist.
+///
+/// # Examples
 ///
 /// ```
 /// let fails = |items: &[u32]| items.contains(&7) && items.contains(&40);
@@ -20,7 +42,7 @@ pub fn minimize<T: Clone>(mut all: Vec<T>, mut fails: impl FnMut(&[T]) -> bool) 
     let mut len = all.len().div_ceil(2);
     while !all.is_empty() {
         let before = all.len();
-        // From the end: the run stays the same up to what is left out.
+        // Start from the end, because the run is unchanged up to the first removed item.
         for start in (0..before).step_by(len).rev() {
             let mut rest = all.clone();
             rest.drain(start..(start + len).min(all.len()));
@@ -29,7 +51,7 @@ pub fn minimize<T: Clone>(mut all: Vec<T>, mut fails: impl FnMut(&[T]) -> bool) 
             }
         }
         len = if all.len() < before {
-            // It is another run now, which may do without a large part that the former one needed.
+            // The run has changed, so a large chunk that was needed before may now be removable.
             (2 * len).min(all.len().div_ceil(2))
         } else if len > 1 {
             len.div_ceil(2)
@@ -40,15 +62,25 @@ pub fn minimize<T: Clone>(mut all: Vec<T>, mut fails: impl FnMut(&[T]) -> bool) 
     all
 }
 
-/// The words of a failure without what differs from run to run: numbers, and names with digits. Two runs with equal ones have most
-/// likely failed for the same reason.
+/// Normalizes a failure message by removing the details that vary between runs.
+///
+/// Keeps the first 12 words and replaces each word that contains a digit with `#`, except for
+/// source locations. Two runs with the same result most likely failed for the same reason.
+///
+/// # Examples
+///
+/// ```
+/// use smalti_sim::shrink::kind_of;
+///
+/// assert_eq!(kind_of("n4 lost 17 writes"), "# lost # writes");
+/// ```
 #[must_use]
 pub fn kind_of(cause: &str) -> String {
     const WORDS_MAX: usize = 12;
     let words = cause.split_whitespace().take(WORDS_MAX);
     let plain = words.map(|word| {
         let has_digit = word.contains(|letter: char| letter.is_ascii_digit());
-        // A place in a source file tells panics apart.
+        // Keep source locations, because they distinguish panics.
         if has_digit && !word.contains(".rs:") {
             "#"
         } else {

@@ -1,7 +1,8 @@
-//! The search for the smallest run that fails: what is left out, and in which order.
+//! The strategy that searches for the smallest failing run.
 //!
-//! A run is sensitive: one packet less may change all that follows. So the search first tries steps that are large and mean something,
-//! such as all faults of one kind, and it comes back to each step after another one has changed the run.
+//! Runs are sensitive to changes, because removing one packet can alter everything that follows.
+//! The search therefore tries large, meaningful reductions first, such as removing all faults of
+//! one kind. It repeats every pass after another pass has changed the run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,23 +14,25 @@ use crate::cluster::OperationId;
 use crate::faults::{Fault, FaultEvent, LinkFaults};
 use crate::reduced::Reduced;
 
-/// After so many runs in a row that pass, the search turns to its next step. It gets more patient where no step helps.
+/// The initial number of consecutive passing runs after which the search moves to the next pass.
+/// The number doubles whenever a whole round makes no progress.
 const PATIENCE_FIRST: usize = 12;
 
-/// A run that has failed in the way that is looked for.
+/// A run that reproduced the failure.
 pub(crate) struct Failed {
-    /// Its operations, in the order in which they began.
+    /// The operations of the run, in start order.
     pub(crate) operations: Vec<OperationId>,
-    /// The simulated time until it failed.
+    /// The simulated time until the failure.
     pub(crate) after: Duration,
 }
 
-/// Runs what the search asks for.
+/// Executes the candidate runs of a search.
 pub(crate) trait Runner {
-    /// Runs `reduced`. A run that has not failed after the simulated time `limit` may be taken to pass.
+    /// Runs `reduced`. A run that has not failed after the simulated time `limit` may be treated as
+    /// passing.
     fn run(&mut self, reduced: &Reduced, limit: Duration) -> Option<Failed>;
 
-    /// Whether there is no time for another run.
+    /// Returns whether the budget for further runs is exhausted.
     fn is_over(&self) -> bool;
 
     /// Returns whether a fault may be retained without its end. A permanent fault also blocks a
@@ -39,7 +42,8 @@ pub(crate) trait Runner {
     }
 }
 
-/// Leaves out of `whole`, which has `failed`, all that the failure does not need: faults, operations, and any of `hosts`.
+/// Shrinks the run `whole`, whose failure is described by `failed`. Removes the faults, operations
+/// and `hosts` that the failure does not depend on.
 pub(crate) fn search(
     runner: &mut impl Runner,
     whole: Reduced,
@@ -65,7 +69,7 @@ pub(crate) fn search(
         }
         search.fewer_hosts(hosts);
         if search.size(hosts) == before {
-            // Parts of all sizes, down to single ones, are about twice as many as there are things.
+            // Trying the chunks of all sizes requires about twice as many runs as there are items.
             if search.patience > 3 * before {
                 break;
             }
@@ -75,7 +79,7 @@ pub(crate) fn search(
     search.found
 }
 
-/// Says for each thing which group it is in. The things of one group are left out together.
+/// Maps each item to a group. The items of a group are removed together.
 type Grouping<T> = fn(&[T]) -> Vec<usize>;
 
 fn singly<T>(all: &[T]) -> Vec<usize> {
@@ -88,10 +92,10 @@ fn by_host(operations: &[OperationId]) -> Vec<usize> {
 
 struct Search<'a, R> {
     runner: &'a mut R,
-    /// The last run that failed as it should.
+    /// The latest run that reproduced the failure.
     found: Reduced,
     failed: Failed,
-    /// The runs that have passed since.
+    /// The candidates that have passed since `found` last changed.
     passed: Vec<Reduced>,
     patience: usize,
 }
@@ -102,7 +106,8 @@ impl<R: Runner> Search<'_, R> {
         found.faults.events.len() + found.operations.len() + hosts.len() - found.absent.len()
     }
 
-    /// Whether the run still fails after `change`; the search then goes on from there.
+    /// Returns whether the run still fails after `change`. If so, the search continues from the
+    /// changed run.
     fn fails(&mut self, change: impl FnOnce(&mut Reduced)) -> bool {
         let mut tried = self.found.clone();
         change(&mut tried);
@@ -113,7 +118,7 @@ impl<R: Runner> Search<'_, R> {
             return false;
         }
         let limit = match self.failed.after {
-            // A panic has taken the time of the failure along.
+            // The time of the failure is unknown after a panic.
             Duration::ZERO => Duration::MAX,
             after => after * 5 / 4 + Duration::from_secs(5),
         };
@@ -121,14 +126,15 @@ impl<R: Runner> Search<'_, R> {
             self.passed.push(tried);
             return false;
         };
-        // It may fail sooner than before, and not come to all of them.
+        // The run may fail earlier than before, without starting all its operations.
         tried.operations = failed.operations.iter().copied().collect();
         (self.found, self.failed) = (tried, failed);
         self.passed.clear();
         true
     }
 
-    /// Leaves out groups of `all`, as long as the patience lasts. `put` makes a run of what is left.
+    /// Removes groups of `all` until `patience` consecutive runs pass. `put` stores the remaining
+    /// items in a candidate run.
     fn fewer<T: Clone>(
         &mut self,
         all: &[T],
@@ -154,8 +160,10 @@ impl<R: Runner> Search<'_, R> {
         });
     }
 
-    /// Tries a network that draws nothing. Where latencies and losses are drawn, one packet less changes the fate of all later ones, and the
-    /// failure goes away with operations that it has nothing to do with.
+    /// Tries a network with constant latency and no loss.
+    ///
+    /// With random latency and loss, removing one packet changes the outcome for all later packets.
+    /// Removing an unrelated operation can then hide the failure.
     fn calm_links(&mut self) {
         let calm = |links: &mut LinkFaults| *links = LinkFaults::constant(links.latency.mean);
         self.fails(|Reduced { faults, .. }| {
@@ -197,7 +205,7 @@ mod tests {
     use crate::faults::FaultSchedule;
     use crate::time::SimTime;
 
-    /// Fails where `is_wrong` says so, and remembers what it has run.
+    /// A runner that fails if `is_wrong` returns `true`, and records all runs.
     struct Table<F> {
         is_wrong: F,
         runs: Vec<Reduced>,
@@ -222,7 +230,7 @@ mod tests {
         }
     }
 
-    /// Thirty crashes and thirty pauses, each with its end, and a hundred operations.
+    /// Shrinks a run with 100 operations, and with 30 crashes and 30 pauses that are each reverted.
     fn searched(runs_max: usize, is_wrong: impl Fn(&Reduced) -> bool) -> (Reduced, Vec<Reduced>) {
         let faults = (0..30).map(NodeIndex).flat_map(|node| {
             [Fault::Crash, Fault::Pause, Fault::Restart, Fault::Resume].map(|fault| fault(node))
@@ -258,7 +266,8 @@ mod tests {
         events.filter(|event| is_it(&event.fault)).count()
     }
 
-    /// It takes one crash, two operations and one host; and a run passes in which a node stays down or paused.
+    /// The failure requires one crash, two operations and one host. A run passes if any node stays
+    /// down or paused.
     fn is_wrong(reduced: &Reduced) -> bool {
         let has = |fault| count(reduced, |it| *it == fault) > 0;
         let all_end = (0..30).map(NodeIndex).all(|node| {

@@ -17,7 +17,7 @@ const LINES_MAX: usize = 10_000;
 /// The prefixes of Smalti's own log targets.
 const TARGETS: [&str; 3] = ["smalti::", "smalti_core::", "smalti_sim::"];
 
-/// The code that has written a line.
+/// The origin of a log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Source {
@@ -35,7 +35,7 @@ pub(super) struct Line {
     #[serde(skip)]
     number: u64,
     pub(super) time: SimTime,
-    /// Empty if the script or the simulator wrote the line.
+    /// The host that logged the line, or an empty string for the script and the simulator.
     pub(super) host: String,
     level: String,
     pub(super) source: Source,
@@ -67,7 +67,8 @@ impl Line {
     }
 }
 
-/// The most recent lines. Details are separate, so that they displace no other lines.
+/// The most recent lines. Detail lines have a separate queue, so that they do not evict other
+/// lines.
 #[derive(Default)]
 struct Lines {
     count: u64,
@@ -102,7 +103,7 @@ impl io::Write for Writer {
     }
 }
 
-/// Calls `run`, and returns its result and the lines that match `filter`, in the order of time.
+/// Calls `run`, and returns its result and the lines that match `filter`, sorted by time.
 pub(super) fn capture<T>(filter: &str, names: &Names, run: impl FnOnce() -> T) -> (T, Vec<Line>) {
     let writer = Writer::default();
     let shared = writer.0.clone();

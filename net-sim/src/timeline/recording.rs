@@ -32,7 +32,7 @@ pub(crate) enum Kind {
     Operation,
 }
 
-/// How an interval has ended.
+/// The outcome of an interval.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Status {
@@ -46,7 +46,7 @@ pub(super) enum Status {
 /// An interval on the timeline, or an instant if `start` and `end` are equal.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Item {
-    /// The script and the network have an index that belongs to no host.
+    /// The index of the host. The script and the network use an index that belongs to no host.
     pub(super) host: NodeIndex,
     pub(super) kind: Kind,
     pub(super) start: SimTime,
@@ -89,7 +89,8 @@ pub(crate) struct Recording {
     conditions: BTreeMap<(NodeIndex, Kind), Item>,
     /// The number of restarts of each host.
     boots: BTreeMap<NodeIndex, u32>,
-    /// The most recent requests and messages. They are separate, so that they displace no others.
+    /// The most recent requests and messages. They have a separate queue, so that they do not evict
+    /// other items.
     frequent: VecDeque<Item>,
     others: Vec<Item>,
     /// The number of items that were removed from `frequent`.

@@ -1,4 +1,4 @@
-//! What those see who follow a collection.
+//! Tests the change feed of a collection.
 
 use std::collections::BTreeMap;
 
@@ -53,12 +53,12 @@ fn who_follows_the_changes_comes_to_the_contents() {
                 }
             }
             assert!(map.iter().eq(followed));
-            // From a version on there is what comes after it.
+            // A feed that starts at a version returns only later changes.
             let version = half.ok_or("round 25 was not seen")?;
             let mut again = map.changes(version);
             let first = again.next().await.ok_or("the map has stopped")??;
             assert!(first.version.index > version.index);
-            assert_eq!(first.change, MapChange::Inserted(1, 0), "round 25 goes on");
+            assert_eq!(first.change, MapChange::Inserted(1, 0), "the feed resumes with the next change of round 25");
             map.leave().await?;
             while again.next().await.is_some() {}
             Ok(())
@@ -71,7 +71,7 @@ fn what_is_acknowledged_at_one_host_is_awaited_at_another() {
     let simulation = Simulation::new(122)
         .service("a", |network| async move {
             let map = Numbers::builder(&network, ID).online_writer().await?;
-            // Tells the version in a second map.
+            // Publish the version of each write in a second map.
             let versions =
                 Map::<u32, smalti_core::collections::Version>::builder(&network, "versions")
                     .online_writer()

@@ -1,4 +1,4 @@
-//! Batches that are made only where several keys are as their writer has read them.
+//! Tests conditional batches, which commit only if several keys still have the expected values.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -17,7 +17,8 @@ const ID: StoreId = unique_id!("accounts");
 const ACCOUNTS: u32 = 4;
 const EACH: u64 = 100;
 
-/// Moves money between two accounts, if there is any to move.
+/// Moves one unit between two accounts. Returns `false` if the source is empty or an account does
+/// not exist.
 async fn transfer(
     accounts: &Writer<Accounts>,
     from: u32,
@@ -46,14 +47,14 @@ async fn teller(network: Network, first: u32, made: Rc<Cell<u32>>) -> AppResult 
     opening.require(0, None);
     opening.extend((0..ACCOUNTS).map(|account| (account, EACH)));
     match accounts.commit(opening).await {
-        // Another teller has opened the bank.
+        // This teller or another one has created the accounts.
         Ok(_) | Err(WriteError::ConditionFailed { operation: 0 }) => {}
-        // Or nobody knows: another one does, or has.
+        // The outcome is unknown. If the batch was lost, another teller creates the accounts.
         Err(error) => assert!(matches!(error, WriteError::Command(_)), "{error}"),
     }
     for nth in first.. {
         network.clock().sleep(Duration::from_millis(20)).await;
-        // Others write one of the two at the same time, and not the other.
+        // Concurrent transfers overlap with this one in only one account.
         let (from, to) = (nth % ACCOUNTS, (nth + 1) % ACCOUNTS);
         if transfer(&accounts, from, to).await.unwrap_or(false) {
             made.set(made.get() + 1);
@@ -62,7 +63,7 @@ async fn teller(network: Network, first: u32, made: Rc<Cell<u32>>) -> AppResult 
     Ok(())
 }
 
-/// Looks at every state that the accounts are in.
+/// Checks the total balance after each update.
 async fn auditor(network: Network, made: Rc<Cell<u32>>) -> AppResult {
     let accounts = Accounts::builder(&network, ID).online_reader().await?;
     let clock = network.clock();
@@ -73,14 +74,14 @@ async fn auditor(network: Network, made: Rc<Cell<u32>>) -> AppResult {
         let sum: u64 = view.values().sum();
         assert!(
             view.is_empty() || sum == u64::from(ACCOUNTS) * EACH,
-            "there are {sum} in {view:?}"
+            "the total is {sum} in {view:?}"
         );
         select! {
             updated = next => updated?,
             () = clock.sleep(Duration::from_secs(1)) => {},
         }
     }
-    assert!(made.get() > 100, "{} transfers were made", made.get());
+    assert!(made.get() > 100, "only {} transfers committed", made.get());
     Ok(())
 }
 

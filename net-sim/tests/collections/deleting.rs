@@ -166,7 +166,8 @@ fn a_collection_can_be_deleted_without_a_quorum_while_its_bootstrap_peer_restart
     });
 }
 
-/// Loses all members, and waits until new nodes report that only an operator can help.
+/// Crashes all members permanently, and waits until new nodes report that an operator must
+/// intervene.
 async fn lose_all_disks(control: &Control, hosts: &Hosts) {
     OLD.into_iter().for_each(|name| hosts.crash(control, name));
     hosts.opening.replace(NEW.to_vec());

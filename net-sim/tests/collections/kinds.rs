@@ -1,4 +1,4 @@
-//! All kinds of collections, written by some hosts and read by another.
+//! Tests the operations of each collection type.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -20,7 +20,7 @@ type Queue = PriorityQueue<u32, String, u64>;
 fn out_of_bounds<C, R>(result: &Result<R, WriteError<C>>) -> (u64, u64) {
     match result {
         Err(WriteError::OutOfBounds(error)) => (error.index, error.len),
-        _ => panic!("there is no such place"),
+        _ => panic!("expected an out-of-bounds error"),
     }
 }
 
@@ -47,7 +47,7 @@ fn a_vec_tells_each_writer_what_became_of_its_operation() {
             assert_eq!(*items.pop_front().await?, Some(text("d")));
             assert_eq!(*items.pop_back().await?, Some(text("g")));
             assert_eq!(*items.truncate(3).await?, 1);
-            // All or nothing.
+            // A batch is atomic.
             let mut batch = items.batch();
             batch.clear();
             batch.remove(0);
@@ -199,7 +199,8 @@ fn of_those_who_race_for_a_once_one_wins_and_all_learn_what_it_wrote() {
                 let once = Once::<String>::builder(&network, ID)
                     .online_writer()
                     .await?;
-                // The creator is online first, and would always win.
+                // Wait for all voters. Otherwise the creator, which is online first, would always
+                // win.
                 while once.status().voters.len() < HOSTS.len() {
                     smalti_sim::sleep(Duration::from_millis(10)).await;
                 }
@@ -231,7 +232,7 @@ fn who_awaits_a_value_is_told_once_it_is_written() {
             let once = Once::<u64>::builder(&network, ID).online_writer().await?;
             tokio::time::sleep(Duration::from_secs(5)).await;
             assert!(once.is_empty());
-            once.write(7).await?.expect("nobody else writes");
+            once.write(7).await?.expect("there is no other writer");
             stay(once).await
         })
         .host("reader", |network| async move {
@@ -242,7 +243,7 @@ fn who_awaits_a_value_is_told_once_it_is_written() {
     simulation.run().unwrap();
 }
 
-/// Counts up by compare and exchange, so many times.
+/// Increments the cell `times` times using compare-and-exchange.
 async fn count(cell: &collections::CellWriter<u64>, times: u64) -> AppResult {
     for _ in 0..times {
         let mut present = cell.read();

@@ -1,8 +1,8 @@
-//! Whole nodes that share collections, under simulated faults.
+//! Tests replicated collections on whole nodes under simulated faults.
 
 #![expect(
     clippy::disallowed_methods,
-    reason = "applications keep time by tokio, whose clock is simulated"
+    reason = "applications use tokio's clock, which is simulated"
 )]
 
 mod changes;
@@ -23,7 +23,7 @@ use std::future::pending;
 use smalti_core::collections::{Collection, Writer};
 use smalti_sim::AppResult;
 
-/// Stays a member until the run ends.
+/// Keeps `writer` open until the run ends.
 async fn stay<C: Collection>(writer: Writer<C>) -> AppResult {
     pending::<()>().await;
     drop(writer);

@@ -1,4 +1,4 @@
-//! A map that hosts have in common.
+//! Tests a replicated map.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -20,14 +20,14 @@ const KEYS: u64 = 20;
 
 type Numbers = Map<String, u64>;
 
-/// What readers have had at each index.
+/// The contents that readers observed at each log index.
 type Seen = Rc<RefCell<BTreeMap<Index, Vec<(String, u64)>>>>;
 
 fn key(host: &str, number: u64) -> String {
     format!("{host} {number:02}")
 }
 
-/// All that the writers write.
+/// Returns all entries that `hosts` write, sorted by key.
 fn expected(hosts: &[&str]) -> Vec<(String, u64)> {
     let of_host = |host: &&str| {
         (0..KEYS)
@@ -42,7 +42,7 @@ fn expected(hosts: &[&str]) -> Vec<(String, u64)> {
 #[test]
 fn what_each_writes_all_read_in_the_same_order() {
     let mut simulation = Simulation::new(101);
-    // What any reader has had at each index: the same as all others.
+    // All readers must observe the same contents at each index.
     let seen: Seen = Rc::default();
     for name in WRITERS {
         simulation = simulation.service(name, move |network| async move {
@@ -50,7 +50,7 @@ fn what_each_writes_all_read_in_the_same_order() {
             for number in 0..KEYS {
                 let written = map.insert(key(name, number), number).await?;
                 assert_eq!(written.output, None);
-                // A write that has returned is there.
+                // A completed write is visible locally.
                 assert_eq!(map.get(&key(name, number)), Some(number));
                 map.when().reaches(written).await?;
             }
@@ -171,7 +171,7 @@ fn a_map_outlives_its_leader_and_loses_nothing() {
                 .iter()
                 .find(|(_, leads)| **leads)
                 .map(|(name, _)| *name);
-            control.crash(leader.expect("a leader took the writes"));
+            control.crash(leader.expect("a leader accepted the writes"));
         }
     });
     simulation.run().unwrap();
@@ -179,7 +179,7 @@ fn a_map_outlives_its_leader_and_loses_nothing() {
 
 #[test]
 fn who_comes_late_is_given_a_snapshot_while_writes_go_on() {
-    // So little is kept that nobody who comes late finds the beginning.
+    // Retain so little of the log that a late joiner needs a snapshot.
     let config = || {
         let consensus = ConsensusConfig::default()
             .with_snapshot_interval(32)
@@ -213,7 +213,7 @@ fn who_comes_late_is_given_a_snapshot_while_writes_go_on() {
             .with_config(config())
             .online_reader()
             .await?;
-        // A reader that begins with what is there misses nothing after it.
+        // A feed that starts at the current version misses no later change.
         let mut changes = map.changes(map.version());
         let changed = changes.next().await.ok_or("the map has stopped")??;
         assert!(matches!(changed.change, MapChange::Inserted(number, _) if number > 5_000));
@@ -229,7 +229,7 @@ fn who_comes_late_is_given_a_snapshot_while_writes_go_on() {
             !log.contains(&Index(1)) && log.contains(&applied),
             "{log:?}"
         );
-        // What came by the snapshot is no change.
+        // Entries restored from the snapshot are not reported as changes.
         let mut changes = map.changes(None);
         let lagged = changes
             .next()
@@ -238,7 +238,7 @@ fn who_comes_late_is_given_a_snapshot_while_writes_go_on() {
             .unwrap_err();
         assert!(lagged.view.len() > 5_000);
         let changed = changes.next().await.ok_or("the map has stopped")??;
-        let after = lagged.view.version().ok_or("it has no version")?;
+        let after = lagged.view.version().ok_or("the view has no version")?;
         assert!(changed.version.index > after.index);
         Ok(())
     });
@@ -251,7 +251,7 @@ fn a_collection_is_open_once_on_a_node_and_ends_with_its_last_handle() {
         let map = Numbers::builder(&network, ID).online_writer().await?;
         let again = Numbers::reader(&network, ID).await;
         assert!(matches!(again, Err(OpenError::Join(_))), "{again:?}");
-        // Another id, or another kind, is another collection.
+        // A different ID or collection type identifies a different collection.
         let other = Numbers::builder(&network, "another")
             .online_writer()
             .await?;
@@ -260,7 +260,7 @@ fn a_collection_is_open_once_on_a_node_and_ends_with_its_last_handle() {
         map.insert("y".to_owned(), 1).await?;
         map.leave().await?;
         let error = map.insert("z".to_owned(), 2).await.unwrap_err();
-        let mut batch = error.into_batch().expect("what was not sent is given back");
+        let mut batch = error.into_batch().expect("an unsent batch is returned");
         batch.insert("w".to_owned(), 3);
         let written = other.commit(batch).await?;
         assert!(other.keys().eq(["w", "x", "z"].map(str::to_owned)));

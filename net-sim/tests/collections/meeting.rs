@@ -1,4 +1,4 @@
-//! Two generations of one collection that meet.
+//! Tests the resolution of a split brain between two generations of a collection.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use crate::stay;
 
 const ID: StoreId = unique_id!("map that is founded twice");
-/// Keys from here on are written after the two have met.
+/// The start of the key range for the writes that follow the initial keys.
 const AFTER: u32 = 100;
 
 type Numbers = Map<u32, u32>;
@@ -31,7 +31,7 @@ async fn split(control: &Control, others: &[&'static str], done: &Cell<u32>) {
     control.wait_until(|| done.get() == 2).await;
 }
 
-/// Writes so many keys with this value, and notes that it has.
+/// Writes `keys` keys with `value`, and then increments `done`.
 async fn write(network: Network, keys: u32, value: u32, done: Rc<Cell<u32>>) -> AppResult {
     let map = Numbers::builder(&network, ID).online_writer().await?;
     for key in 0..keys {
@@ -41,7 +41,7 @@ async fn write(network: Network, keys: u32, value: u32, done: Rc<Cell<u32>>) -> 
     let mut events = map.events();
     loop {
         if keys > 2 {
-            // For ever, so that there is something to follow.
+            // Keep writing, so that the change feed has new entries.
             map.insert(AFTER + map.len() as u32, value).await?;
             sleep(Duration::from_millis(200)).await;
         } else if let Some(Ok(GroupEvent::Discarded(discarded))) = events.recv().await {
@@ -52,7 +52,7 @@ async fn write(network: Network, keys: u32, value: u32, done: Rc<Cell<u32>>) -> 
     }
 }
 
-/// Follows a map from its beginning in a generation that is discarded, into the one that goes on.
+/// Follows the change feed from the start of the discarded generation into the surviving one.
 async fn follow(network: Network) -> AppResult {
     let map = Numbers::builder(&network, ID).online_reader().await?;
     let mut changes = map.changes(None);
@@ -71,8 +71,8 @@ async fn follow(network: Network) -> AppResult {
         }
     };
     assert_eq!(told, [0, 1].map(|key| MapChange::Inserted(key, 2)));
-    let given_up = at.ok_or("nothing was told")?;
-    let mut at = lagged.view.version().ok_or("it has no version")?;
+    let given_up = at.ok_or("no change was received")?;
+    let mut at = lagged.view.version().ok_or("the view has no version")?;
     assert_ne!(at.generation, given_up.generation);
     let mut followed: BTreeMap<u32, u32> = lagged.view.contents().into_iter().collect();
     assert!(followed.values().all(|value| *value == 1), "{followed:?}");
@@ -83,21 +83,21 @@ async fn follow(network: Network) -> AppResult {
         assert!(changed.version.index > at.index);
         at = changed.version;
         let MapChange::Inserted(key, value) = changed.change else {
-            return Err("nothing is removed".into());
+            return Err("expected only insertions".into());
         };
         followed.insert(key, value);
     }
     assert!(map.iter().eq(followed));
-    // A version of the generation that was discarded says nothing of the one that goes on.
+    // A version of the discarded generation has no meaning in the surviving one.
     let mut again = map.changes(given_up);
     let lagged = again.next().await.ok_or("the map has stopped")?;
-    let lagged = lagged.expect_err("the changes in between are of two generations");
+    let lagged = lagged.expect_err("the feed should lag across a generation change");
     assert_eq!(
         lagged.view.version().map(|it| it.generation),
         Some(at.generation)
     );
     let reached = timeout(Duration::from_secs(5), map.when().reaches(given_up)).await;
-    assert!(reached.is_err(), "what was given up is never reached");
+    assert!(reached.is_err(), "a discarded version must never be reached");
     Ok(())
 }
 
@@ -117,7 +117,7 @@ fn who_follows_a_generation_that_is_discarded_is_told_and_goes_on_in_the_other()
         let done = done.clone();
         async move {
             split(&control, &["c", "d"], &done).await;
-            // The reader comes to what was written at its side.
+            // Let the reader catch up with the writes on its side of the partition.
             control.sleep(Duration::from_secs(10)).await;
             control.repair_all();
         }
@@ -125,7 +125,7 @@ fn who_follows_a_generation_that_is_discarded_is_told_and_goes_on_in_the_other()
     simulation.run().unwrap();
 }
 
-/// Writes entries at the side that is discarded, and writes them again when both sides have met.
+/// Writes entries on the side that will be discarded, and reapplies them after the partition heals.
 async fn reapply(network: Network, done: Rc<Cell<u32>>) -> AppResult {
     let map = Numbers::builder(&network, ID).online_writer().await?;
     map.extend([(0, 1), (1, 2), (AFTER, 2)]).await?;

@@ -1,4 +1,5 @@
-//! The usual migration: add an optional field, rewrite all values, then require the field.
+//! Tests the usual schema migration, which adds an optional field, rewrites all values, and then
+//! makes the field required.
 
 #![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 

@@ -1,4 +1,4 @@
-//! What those have who are online.
+//! Tests which data a node has when it comes online.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -13,12 +13,13 @@ use tokio::time::sleep;
 use crate::stay;
 
 const ID: StoreId = unique_id!("long map of the tests");
-/// So few that a reader is sent them one after the other, and so long that it takes several messages.
+/// Few enough entries that a reader catches up from the log, but enough data to require several
+/// messages.
 const ENTRIES: u64 = 900;
 
 type Long = Map<u64, Vec<u8>>;
 
-/// A host that has written all entries, and goes on writing them anew.
+/// Creates a host that writes all entries, sets the returned flag, and then keeps overwriting them.
 fn written(seed: u64) -> (Simulation, Rc<Cell<bool>>) {
     let is_done = Rc::new(Cell::new(false));
     let told = is_done.clone();

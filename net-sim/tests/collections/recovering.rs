@@ -1,4 +1,4 @@
-//! A collection that loses its quorum, and goes on from what is left.
+//! Tests the forced recovery of a collection that has lost quorum.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -19,14 +19,14 @@ const HOSTS: [&str; 3] = ["a", "b", "c"];
 
 type Numbers = Map<u32, u32>;
 
-/// How far the hosts are.
+/// The progress of the hosts.
 #[derive(Clone, Default)]
 struct Board {
     complete: Rc<Cell<u32>>,
     has_recovered: Rc<Cell<bool>>,
 }
 
-/// Writes a key, and has the map go on when it has lost its quorum.
+/// Writes a key, waits until quorum is lost, and then forces a recovery.
 async fn live(network: Network, key: u32, board: Board) -> AppResult {
     let config = CollectionConfig::default().with_storage(Storage::Durable);
     let map = Numbers::builder(&network, ID)
@@ -40,10 +40,11 @@ async fn live(network: Network, key: u32, board: Board) -> AppResult {
     assert_eq!(map.missing_writers(), None);
     board.complete.set(board.complete.get() + 1);
     map.when().quorum_lost().await?;
-    let missing = map.missing_writers().ok_or("nobody is missing")?;
+    let missing = map.missing_writers().ok_or("no writer is missing")?;
     assert_eq!(missing.len(), 2);
     let changed = map.when().generation_changed();
-    // Nobody has proved that they are gone.
+    // Recovery is not automatic, because there is no proof that the missing writers are permanently
+    // lost.
     sleep(Duration::from_secs(30)).await;
     assert!(!changed.is_condition_met());
     map.recover()?;

@@ -1,4 +1,4 @@
-//! Those that write, and those that may only read.
+//! Tests collections with writers and read-only members.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -30,7 +30,7 @@ fn reading() -> CollectionConfig {
     CollectionConfig::default().with_write_verifier(secret().verifier())
 }
 
-/// Waits until the reader has this value.
+/// Waits until `key` has `value` on the reader.
 async fn has(map: &MapReader<u32, u32>, key: u32, value: u32) {
     while map.get(&key) != Some(value) {
         map.when().updated().await.expect("still running");
@@ -41,7 +41,7 @@ async fn has(map: &MapReader<u32, u32>, key: u32, value: u32) {
 fn readers_follow_the_writers_through_the_loss_of_all() {
     let lives: Rc<RefCell<u32>> = Rc::default();
     let (of_writer, of_script) = (lives.clone(), lives.clone());
-    // All that a reader has seen, by life of the writer.
+    // The name of each reader with each boot of the writer whose writes it has seen.
     let seen: Rc<RefCell<Vec<(&str, u32)>>> = Rc::default();
     let mut simulation = Simulation::new(161).service("writer", move |network| {
         let lives = of_writer.clone();
@@ -53,7 +53,7 @@ fn readers_follow_the_writers_through_the_loss_of_all() {
             let life = *lives.borrow() + 1;
             *lives.borrow_mut() = life;
             let kept = if life == 1 { 0 } else { 50 };
-            assert_eq!(map.len(), kept, "it has what readers have kept");
+            assert_eq!(map.len(), kept, "the writer should be restored from the readers");
             for key in 0..50 {
                 map.insert(key, life).await?;
             }
@@ -163,7 +163,7 @@ async fn never_online(network: Network, config: CollectionConfig) -> AppResult {
         .with_config(config)
         .online_reader();
     let waited = timeout(Duration::from_secs(20), opened).await;
-    assert!(waited.is_err(), "it has met others");
+    assert!(waited.is_err(), "the node should not find a compatible member");
     Ok(())
 }
 

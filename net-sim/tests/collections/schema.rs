@@ -1,4 +1,4 @@
-//! Programs that do not agree on what a collection holds.
+//! Tests nodes that use different schemas for the same collection.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -54,7 +54,7 @@ type After = Map<after::Article, u32>;
 
 const ARTICLE: before::Article = before::Article { number: 1 };
 
-/// What a node with changed keys must be told.
+/// Returns the error that a node with a changed key type must receive.
 fn conflict() -> SchemaConflict {
     SchemaConflict::Keys(Difference {
         path: "Article.number".to_owned(),
@@ -127,8 +127,8 @@ fn of_two_builds_that_begin_together_one_is_refused() {
             let results = results.clone();
             async move {
                 let limit = Duration::from_secs(90);
-                // Where the one that is refused was a voter, the other may wait for another one.
-                // The host that has opened it keeps it open until the other one knows.
+                // If the rejected host was a voter, the other host may have to wait for a new
+                // voter. The host that opened the map keeps it open until both have a result.
                 let (mut before, mut after) = (None, None);
                 let error = if name == "a" {
                     let opened =
@@ -157,12 +157,12 @@ fn of_two_builds_that_begin_together_one_is_refused() {
     let [OpenError::Schema(refused)] = errors[..] else {
         panic!("{errors:?}");
     };
-    // Either has been first.
+    // Either host may have been first.
     let SchemaConflict::Keys(difference) = refused else {
         panic!("{refused}");
     };
     let SchemaConflict::Keys(expected) = conflict() else {
-        unreachable!("it is about keys");
+        unreachable!("expected a key conflict");
     };
     assert!([expected.clone(), expected.reversed()].contains(difference));
 }
@@ -188,7 +188,7 @@ fn a_reader_of_other_keys_learns_it_from_the_first_write() {
             map.when().offline().await?;
             assert!(matches!(map.status().stopped, Some(Stopped::Refused(_))));
             assert_eq!(map.online().await, Err(OpenError::Schema(conflict())));
-            assert!(map.is_empty(), "what cannot be read is not shown");
+            assert!(map.is_empty(), "entries that cannot be decoded must not be visible");
             Ok(())
         });
     simulation.run().unwrap();
@@ -206,7 +206,7 @@ fn a_write_error_says_what_is_wrong() {
     assert_eq!(error.into_batch(), None);
 }
 
-/// The price as one version of the program has it.
+/// A price type from one version of the application.
 trait Price: Value {
     fn of(cents: u64) -> Self;
     fn cents(&self) -> u64;
@@ -235,22 +235,22 @@ impl Price for after::Price {
 
 const HOSTS: [&str; 3] = ["a", "b", "c"];
 
-/// What the hosts have done.
+/// The state that the script shares with the hosts.
 #[derive(Default)]
 struct Board {
-    /// Whether each has the new program.
+    /// Whether each host runs the new version.
     are_new: [Cell<bool>; 3],
-    /// How often each has raised the price, since it was started last.
+    /// The number of times that each host has raised the price since the last restart.
     raised: [Cell<u64>; 3],
     raised_in_all: Cell<u64>,
     is_over: Cell<bool>,
-    /// How many write no more.
+    /// The number of hosts that have stopped writing.
     ended: Cell<usize>,
-    /// What each has seen at the end.
+    /// The final contents on each host.
     seen: RefCell<Vec<Vec<(String, u64)>>>,
 }
 
-/// Raises a common price, and notes one of its own, for as long as the others do.
+/// Raises a shared price and updates a per-host entry until the script ends the test.
 async fn trade<P: Price>(network: Network, host: usize, board: Rc<Board>) -> AppResult {
     let config = CollectionConfig::default().with_storage(Storage::Durable);
     let prices = Map::<String, P>::builder(&network, ID)
@@ -266,7 +266,7 @@ async fn trade<P: Price>(network: Network, host: usize, board: Rc<Board>) -> App
             own += 1;
             board.raised_in_all.set(board.raised_in_all.get() + 1);
             let before = prices.insert(HOSTS[host].to_owned(), P::of(own)).await?;
-            // Those of the other version are read as its own.
+            // Values written by the other version are converted to the local type.
             assert!(
                 before
                     .output
@@ -311,7 +311,7 @@ fn nodes_of_two_versions_share_a_map_while_one_after_the_other_is_replaced() {
     let simulation = simulation.script(move |control| {
         let board = told.clone();
         async move {
-            // All raise the price, whoever has the new program.
+            // All hosts must make progress, regardless of their version.
             let do_all = || board.raised.iter().all(|raised| raised.get() > 10);
             control.wait_until(do_all).await;
             for (host, name) in HOSTS.into_iter().enumerate() {
@@ -332,7 +332,7 @@ fn nodes_of_two_versions_share_a_map_while_one_after_the_other_is_replaced() {
     assert!(seen.iter().all(|it| *it == seen[0]), "{seen:?}");
     let bread = seen[0].iter().find(|(name, _)| name == "bread");
     let (raised, bread) = (board.raised_in_all.get(), bread.unwrap().1);
-    // Of one that crashed it is not known whether its last one counts.
+    // The last write of each crashed host may or may not have committed.
     assert!((raised..=raised + 3).contains(&bread), "{raised}, {bread}");
 }
 
@@ -351,7 +351,7 @@ mod more {
     }
 }
 
-/// An upgraded node that writes what the others do not know yet must not stop them.
+/// An upgraded node must not stop the older nodes by writing a value that they cannot decode.
 #[test]
 fn a_value_that_a_voter_cannot_read_is_refused_until_all_can() {
     let refused = Rc::new(Cell::new(0));
@@ -369,7 +369,7 @@ fn a_value_that_a_voter_cannot_read_is_refused_until_all_can() {
                     marks.insert(host as u32, fewer::Mark::Cheap).await?;
                     return stay(marks).await;
                 }
-                // It writes at once, before it knows anybody.
+                // Write immediately, before any peer is known.
                 let marks = Map::<u32, more::Mark>::writer(&network, ID).await?;
                 while let Err(error) = marks.insert(9, more::Mark::Dear).await {
                     let WriteError::Command(error) = error else {
@@ -402,13 +402,13 @@ fn a_value_that_a_voter_cannot_read_is_refused_until_all_can() {
         let (refused, are_new) = (refused.clone(), are_new.clone());
         async move {
             for (host, name) in HOSTS.into_iter().enumerate() {
-                // What was in its memory is with all others again.
+                // Wait until the previously restarted node has caught up.
                 control.sleep(Duration::from_secs(20)).await;
                 control.crash(name);
                 are_new[host].set(true);
                 refused.set(0);
                 control.restart(name);
-                // Once the last one is upgraded there is nothing to refuse.
+                // No write is rejected after the last node is upgraded.
                 if host < 2 {
                     control.wait_until(|| refused.get() > 20).await;
                 }

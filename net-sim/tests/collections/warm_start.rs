@@ -1,4 +1,4 @@
-//! Many seeds go on from a map that one run has filled.
+//! Tests warm starts, in which many seeds continue from a map that one run has filled.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::stay;
 const ID: StoreId = unique_id!("map that is filled once");
 const HOSTS: [&str; 3] = ["a", "b", "c"];
 const FILLED: u32 = 100;
-/// So long a run waits once it has written, so that all writers vote.
+/// The time that a run waits after writing, so that all writers become voters.
 const RESTS: Duration = Duration::from_secs(20);
 
 type Numbers = Map<u32, u32>;
@@ -35,7 +35,7 @@ async fn open(
         .await?)
 }
 
-/// The first host runs `app`, and the others are writers that do nothing.
+/// Adds the hosts. The first runs `app`, and the others are idle writers.
 fn with_hosts<F>(simulation: Simulation, app: impl Fn(Network) -> F + 'static) -> Simulation
 where
     F: Future<Output = AppResult> + 'static,
@@ -59,7 +59,7 @@ fn filling(simulation: Simulation) -> Simulation {
     })
 }
 
-/// Adds a key of its own, and must find so many others.
+/// Creates a run that inserts one key and expects `others` existing keys.
 fn adding(warm_start: &WarmStart, seed: u32, others: u32) -> Simulation {
     let simulation = Simulation::from_warm_start(warm_start, seed.into());
     with_hosts(simulation, move |network| async move {
@@ -84,7 +84,7 @@ fn each_seed_finds_what_the_warm_start_holds_and_nothing_of_other_seeds() {
         .collect();
     assert_eq!(hashes.len(), 5);
 
-    // A failure is replayed by another process, which makes the warm start anew.
+    // A failure is replayed in another process, which must recreate an identical warm start.
     let again = first.run_to_warm_start().unwrap();
     assert!(hashes.contains(&adding(&again, 3, FILLED).run().unwrap().trace_hash));
 }

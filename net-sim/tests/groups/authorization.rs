@@ -1,4 +1,5 @@
-//! Admin commands grant no rights beyond those of a writer, and nodes prove their membership.
+//! Tests that admin commands grant no rights beyond those of a writer, and that nodes prove their
+//! membership.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -142,7 +143,7 @@ fn every_command_requires_all_proofs_of_a_writer() {
         Ok(network.operate(a, group, Operation::Delete).await?)
     };
     let simulation = simulation.host_with("operator", closed, operator);
-    simulation.duration(secs(600)).run().expect("it passes");
+    simulation.duration(secs(600)).run().expect("the simulation should succeed");
 }
 
 #[test]
@@ -187,7 +188,7 @@ fn a_node_without_a_ticket_or_the_write_key_exchanges_no_backup() {
         Ok(())
     };
     let simulation = simulation.host_with("operator", closed, operator);
-    simulation.duration(secs(300)).run().expect("it passes");
+    simulation.duration(secs(300)).run().expect("the simulation should succeed");
 }
 
 #[test]
@@ -225,7 +226,7 @@ fn a_member_refuses_to_skip_an_entry_that_it_has_not_reached() {
         })
         .duration(secs(200))
         .run()
-        .expect("it passes");
+        .expect("the simulation should succeed");
 }
 
 #[test]
@@ -250,7 +251,7 @@ fn delete_frees_a_group_that_a_departed_node_without_a_ticket_has_created() {
                     assert!(is_deleted.get());
                     assert_eq!(map.get(&0), None);
                     map.insert(1, 2).await?;
-                    // The other members need this one for their quorum.
+                    // The other members need this node for their quorum.
                     sleep(secs(30)).await;
                     Ok(())
                 }
@@ -309,7 +310,7 @@ fn a_named_operator_with_keys_accepts_only_the_group_of_those_keys() {
     };
     let configure = move |builder| closed(builder).with_secret_key(key.clone());
     let simulation = simulation.host_with("operator", configure, operator);
-    simulation.duration(secs(120)).run().expect("it passes");
+    simulation.duration(secs(120)).run().expect("the simulation should succeed");
 }
 
 #[test]
@@ -326,7 +327,7 @@ fn proofs_are_valid_only_for_their_connection_and_group() {
     };
     let access = WriteAccess::Writer(WRITE_KEY);
     let operator = OperatorProof::new(&session, &keys);
-    let member = MemberProof::new(&session, &KEY, &access).expect("it is a writer");
+    let member = MemberProof::new(&session, &KEY, &access).expect("the member is a writer");
     let (exporter, group) = ([2; 32], OTHER_KEY.group_id(Some(&verifier)));
     for (session, is_valid) in [
         (session, true),
@@ -348,6 +349,6 @@ fn proofs_are_valid_only_for_their_connection_and_group() {
         );
     }
     // A writer of another group signs for this session.
-    let forged = MemberProof::new(&session, &OTHER_KEY, &access).expect("it is a writer");
+    let forged = MemberProof::new(&session, &OTHER_KEY, &access).expect("the member is a writer");
     assert!(!forged.is_valid(&session, &OperatorKeys::default()));
 }

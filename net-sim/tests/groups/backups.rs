@@ -1,4 +1,5 @@
-//! What operators do against mistakes of people and programs: they put a backup back, and have an entry passed over that no node can bear.
+//! Tests recovery from operator and application errors, by restoring a backup or by skipping a
+//! poisoned log entry.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -25,7 +26,7 @@ fn operator_key() -> SecretKey {
     SecretKey::from("operator")
 }
 
-/// What the hosts of a run have in common, past the network.
+/// The state that the hosts share outside the simulated network.
 #[derive(Clone, Default)]
 struct Shared {
     names: Names,
@@ -33,7 +34,7 @@ struct Shared {
     is_restoring: Rc<RefCell<bool>>,
 }
 
-/// Writes to a collection, takes a backup, spoils the collection, and puts the backup back.
+/// Fills a collection, takes a backup, writes bad data, and restores the backup.
 async fn spoil_and_restore(network: Network, shared: Shared) -> AppResult {
     let names = shared.names.clone();
     let operator = Operator { network, names };
@@ -44,7 +45,7 @@ async fn spoil_and_restore(network: Network, shared: Shared) -> AppResult {
     }
     let prices = shared.prices.borrow()[0].clone();
     for key in 0..ENTRIES {
-        // The whole takes several parts.
+        // Use large values, so that the backup spans several chunks.
         prices.insert(key, format!("{key:02000}")).await?;
     }
     let network = &operator.network;
@@ -57,14 +58,14 @@ async fn spoil_and_restore(network: Network, shared: Shared) -> AppResult {
         let (leader, _) = operator.led(|_, _| true).await;
         match network.restore(leader, group, &backup, |_| {}).await {
             Ok(()) => break,
-            // The script has struck the leader.
+            // The script has crashed the leader.
             Err(OperationError::Backup(_) | OperationError::Link(_)) => {
                 sleep(Duration::from_millis(200)).await;
             }
             Err(error) => return Err(error.into()),
         }
     }
-    // A node that has it says so, and the others follow.
+    // The restore returns once one node has applied it, so wait for the others.
     let is_back = |it: &MapWriter<u32, String>| {
         let spoilt = it.get(&7).is_none_or(|price| price == "a mistake");
         it.len() == ENTRIES as usize && !spoilt
@@ -110,7 +111,7 @@ fn a_backup_is_put_back_on_all_members_though_one_crashes_meanwhile() {
             )
             .script(move |control| {
                 let shared = of_script.clone();
-                // The first seed runs twice.
+                // Reset the shared state, because the first seed runs twice.
                 shared.names.borrow_mut().clear();
                 shared.prices.borrow_mut().clear();
                 *shared.is_restoring.borrow_mut() = false;
@@ -126,7 +127,7 @@ fn a_backup_is_put_back_on_all_members_though_one_crashes_meanwhile() {
     });
 }
 
-/// Adds up what it is given, and cannot bear 13.
+/// A state machine that sums its commands and panics on 13.
 #[derive(Default)]
 struct Sum(u32);
 
@@ -142,7 +143,7 @@ impl StateMachine for Sum {
     }
     fn apply(&mut self, number: u32, _context: ApplyContext) -> u32 {
         if number == 13 {
-            // A panic that the simulation does not take for a failure of the run.
+            // `resume_unwind` bypasses the panic hook, so the simulation does not fail the run.
             std::panic::resume_unwind(Box::new("unlucky"));
         }
         self.0 += number;
@@ -157,7 +158,7 @@ impl StateMachine for Sum {
     }
 }
 
-/// What the operator of a poisoned group and the hosts tell each other.
+/// The state that the operator of a poisoned group shares with the hosts.
 #[derive(Clone, Default)]
 struct Poisoned {
     names: Names,
@@ -287,11 +288,11 @@ fn a_group_goes_on_once_all_pass_over_the_entry_that_has_stopped_it() {
             }
         })
         .run()
-        .expect("the group goes on");
+        .expect("the group should resume");
     assert_eq!(*shared.sum.borrow(), Some(34));
 }
 
-/// The commands of backups go by the rules of groups that hold nothing, too.
+/// Backup and restore must also work for a stateless group.
 #[test]
 fn a_group_without_a_state_has_a_backup() {
     let simulation = Simulation::new(4).host("a", |network| async move {
@@ -302,5 +303,5 @@ fn a_group_without_a_state_has_a_backup() {
         network.groups().restore(group.id(), &backup).await?;
         Ok(())
     });
-    simulation.run().expect("it is put back");
+    simulation.run().expect("the backup should be restored");
 }

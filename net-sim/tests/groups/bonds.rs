@@ -1,4 +1,4 @@
-//! Members of a group bond with each other.
+//! Tests that the members of a group bond with each other.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,7 +10,8 @@ use tokio::time::{sleep, timeout};
 
 const KEY: GroupKey = GroupKey::from_bytes([1; 32]);
 
-/// Joins the group, and stays for a while once it is bonded with exactly `others`.
+/// Joins the group, waits until it is bonded with exactly `others`, and checks that the bonds are
+/// stable.
 async fn join(network: Network, others: BTreeSet<PeerId>) -> AppResult {
     let group = network.groups().with_key(KEY).join().await?;
     let all = async {
@@ -22,7 +23,7 @@ async fn join(network: Network, others: BTreeSet<PeerId>) -> AppResult {
     sleep(Duration::from_secs(10)).await;
     assert_eq!(group.bonds().bonded().collect::<BTreeSet<_>>(), others);
     assert_eq!(network.violations(), 0);
-    // The others are still there, for as long as messages take.
+    // Keep running until the other members have finished their checks.
     sleep(Duration::from_secs(5)).await;
     Ok(())
 }

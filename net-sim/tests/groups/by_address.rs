@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use crate::journal::{Line, Notes, join, write};
 
-/// How far a run has come.
+/// The progress of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Phase {
     Begun,
@@ -22,7 +22,7 @@ enum Phase {
     Over,
 }
 
-/// Writes a line from `begins` on, and notes what the group has until the run is over.
+/// Starts in phase `begins`, writes one line, and records the group's state until the run ends.
 async fn live(
     runtime: Arc<dyn Backend>,
     name: &'static str,
@@ -62,7 +62,8 @@ async fn live(
     Ok(())
 }
 
-/// The machine behind the address gets a new key while a group lives that it has let be created.
+/// The node at the bootstrap address gets a new key while a group whose creation it coordinated is
+/// still running.
 #[test]
 fn no_second_group_is_created_if_the_bootstrap_peer_is_replaced() {
     let (notes, phase) = (Notes::default(), Rc::new(Cell::new(Phase::Begun)));
@@ -104,7 +105,7 @@ fn no_second_group_is_created_if_the_bootstrap_peer_is_replaced() {
             control.sleep(Duration::from_secs(10)).await;
             control.repair(["a", "b"], "seed");
             control.sleep(Duration::from_secs(30)).await;
-            assert_eq!(notes.acknowledged().len(), 2, "there is a second group");
+            assert_eq!(notes.acknowledged().len(), 2, "a second group was created");
             control.repair_all();
             control
                 .wait_until(|| {
@@ -118,7 +119,8 @@ fn no_second_group_is_created_if_the_bootstrap_peer_is_replaced() {
     simulation.run().unwrap();
 }
 
-/// All nodes are given the same address, also the one that is there: it finds itself.
+/// All nodes use the same bootstrap address, including the node at that address, which must
+/// recognize itself.
 #[test]
 fn the_node_at_the_address_may_be_given_it_too() {
     let (notes, phase) = (Notes::default(), Rc::new(Cell::new(Phase::Begun)));
@@ -126,7 +128,7 @@ fn the_node_at_the_address_may_be_given_it_too() {
     let mut simulation = Simulation::new(42).service_with(
         "door",
         |builder| {
-            let own: BootstrapPeer = "door:4400".parse().expect("it is an address");
+            let own: BootstrapPeer = "door:4400".parse().expect("the address is valid");
             builder.with_network_secret("secret").with_bootstrap(own)
         },
         move |network| {

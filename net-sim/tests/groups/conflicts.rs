@@ -19,7 +19,7 @@ use crate::log::warnings;
 const NETWORK: &str = "simulation";
 const NEW: [&str; 3] = ["a", "b", "c"];
 
-/// A request of the script to a node.
+/// A request from the script to a node.
 enum Request {
     Insert(Range<u32>),
     Recover,

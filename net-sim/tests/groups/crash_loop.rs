@@ -1,4 +1,4 @@
-//! A node that crashes again and again, as one does whose program has a bug.
+//! Tests a group with one member in a crash loop.
 
 use std::time::Duration;
 
@@ -9,10 +9,11 @@ use tokio::time::{sleep, timeout};
 
 use crate::journal::{Line, join};
 
-/// So long nobody's write takes: an election, and another one where the new leader is hit as well.
+/// The maximum write latency. It allows for two elections, in case the new leader also crashes.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// Writes for some forty seconds. Nothing of it may fail or take long, and the group must stay the one that it was.
+/// Writes for about 40 seconds. No write may fail or exceed `PAUSE_MAX`, and the generation must
+/// not change.
 async fn writes(network: Network, name: &'static str) -> AppResult {
     let group = join(&network).await?;
     while group.status().voters.len() < 3 {
@@ -24,7 +25,7 @@ async fn writes(network: Network, name: &'static str) -> AppResult {
         match timeout(PAUSE_MAX, group.execute(Line { host, number })).await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => return Err(format!("line {number}: {error}").into()),
-            Err(_) => return Err(format!("line {number} takes too long").into()),
+            Err(_) => return Err(format!("line {number} timed out").into()),
         }
         sleep(Duration::from_millis(100)).await;
     }

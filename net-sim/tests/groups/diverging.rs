@@ -1,4 +1,4 @@
-//! A member whose state comes to something else than that of the others.
+//! Tests the detection of a member whose state diverges from the others.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -15,13 +15,13 @@ use smalti_core::{Bytes, Network};
 use smalti_sim::{AppResult, Cause, Simulation};
 use tokio::time::sleep;
 
-/// Counts commands, one of them so many times more.
+/// Counts commands. To simulate a bug, it adds `too_much` extra when the count is 20.
 struct Count {
     count: u64,
     too_much: u64,
 }
 
-/// The state in one chunk, the same on each member that holds the same.
+/// A canonical snapshot in one chunk, so that equal states have equal bytes.
 struct Counted(u64);
 
 impl Snapshot for Counted {
@@ -33,7 +33,7 @@ impl Snapshot for Counted {
 
     fn from_chunks(chunks: &[Bytes]) -> Result<Self, RestoreError> {
         let bytes = chunks.concat().try_into();
-        let bytes = bytes.map_err(|_| RestoreError("it is no number".to_owned()))?;
+        let bytes = bytes.map_err(|_| RestoreError("the snapshot is not a `u64`".to_owned()))?;
         Ok(Self(u64::from_le_bytes(bytes)))
     }
 }
@@ -65,7 +65,7 @@ impl StateMachine for Count {
     }
 }
 
-/// What each member has said of itself, and of others.
+/// The events and acknowledged writes that the members have reported.
 #[derive(Default)]
 struct Told {
     stopped: Vec<(usize, Stopped)>,
@@ -103,7 +103,7 @@ async fn work(network: Network, host: usize, too_much: u64, told: Rc<RefCell<Tol
     Ok(())
 }
 
-/// A group of three members that count so much too much.
+/// Creates a group of three members, each with its own counting error.
 fn members(too_much: [u64; 3], told: &Rc<RefCell<Told>>) -> Simulation {
     let mut simulation = Simulation::new(1).duration(Duration::from_secs(60));
     for (host, too_much) in too_much.into_iter().enumerate() {
@@ -115,7 +115,7 @@ fn members(too_much: [u64; 3], told: &Rc<RefCell<Told>>) -> Simulation {
     simulation
 }
 
-/// What they find out.
+/// Runs the members until they detect the divergence, and returns their reports.
 fn run(too_much: [u64; 3]) -> Told {
     let told = Rc::new(RefCell::new(Told::default()));
     let simulation = members(too_much, &told).states_may_differ();
@@ -128,13 +128,13 @@ fn run(too_much: [u64; 3]) -> Told {
                 !told.stopped.is_empty() || told.diverged.len() == 6
             };
             control.wait_until(has_said).await;
-            // The others go on.
+            // The remaining members stay available.
             let before = seen.borrow().acknowledged[0];
             let goes_on = || seen.borrow().acknowledged[0] > before + 10;
             control.wait_until(goes_on).await;
         }
     });
-    simulation.run().expect("the members find out, and go on");
+    simulation.run().expect("the members should detect the divergence and continue");
     told.take()
 }
 
@@ -163,7 +163,7 @@ fn a_member_that_holds_something_else_than_a_majority_stops() {
 fn without_a_majority_all_report_a_difference_and_none_stops() {
     let mut told = run([0, 1, 2]);
     told.diverged.sort_unstable();
-    // Each of each other one.
+    // Each member reports both of the others.
     assert_eq!(told.diverged, [0, 0, 1, 1, 2, 2]);
     assert!(told.stopped.is_empty(), "{:?}", told.stopped);
 }

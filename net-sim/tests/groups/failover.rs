@@ -1,4 +1,4 @@
-//! How long a group of three does without a leader.
+//! Measures the leader failover time of a group of three.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -13,18 +13,19 @@ use crate::journal::{Line, Notes, join_with};
 
 const HOSTS: [&str; 3] = ["a", "b", "c"];
 
-/// An odd number, so that one of the pauses is the median.
+/// An odd number, so that the median is one of the samples.
 const SEEDS: u64 = 11;
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
-    /// The leader is gone without a word.
+    /// The leader crashes.
     Crash,
-    /// The others hear the leader, which hears nobody.
+    /// The leader can send but cannot receive.
     Deaf,
 }
 
-/// Writes all the time, and notes what is acknowledged, and whether the host leads a group in which all vote.
+/// Writes continuously. Records the acknowledged lines, and whether this host leads a group in
+/// which all hosts are voters.
 async fn work(network: Network, name: &'static str, notes: Notes) -> AppResult {
     let group = join_with(&network, Storage::InMemory, ConsensusConfig::default()).await?;
     for number in 0.. {
@@ -43,7 +44,8 @@ async fn work(network: Network, name: &'static str, notes: Notes) -> AppResult {
     Ok(())
 }
 
-/// How long nobody but the former leader has a write acknowledged.
+/// Returns the time from the fault until a host other than the old leader gets a write
+/// acknowledged.
 fn pause(seed: u64, fault: Fault) -> Duration {
     let notes = Notes::default();
     let mut simulation = Simulation::new(seed).duration(Duration::from_secs(60));
@@ -63,14 +65,14 @@ fn pause(seed: u64, fault: Fault) -> Duration {
             };
             control.wait_until(|| leader().is_some()).await;
             control.sleep(Duration::from_secs(1)).await;
-            let leader = leader().expect("nothing has happened to it");
+            let leader = leader().expect("the leader is stable before the fault");
             let others: Vec<&str> = HOSTS.into_iter().filter(|host| *host != leader).collect();
             match fault {
                 Fault::Crash => control.crash([leader]),
                 Fault::Deaf => control.partition_oneway(others, [leader]),
             }
             let begun = control.elapsed();
-            // What was on its way may still be acknowledged.
+            // Writes that were in flight may still be acknowledged.
             control.sleep(Duration::from_millis(300)).await;
             let by_others = |line: &Line| line.host != leader;
             let before = notes.acknowledged().into_iter().filter(by_others).count();
@@ -80,9 +82,9 @@ fn pause(seed: u64, fault: Fault) -> Duration {
             *pause.borrow_mut() = Some(control.elapsed() - begun);
         }
     });
-    simulation.run().expect("the group goes on");
+    simulation.run().expect("the group should fail over");
     let measured = measured.borrow_mut().take();
-    measured.expect("the script has come to its end")
+    measured.expect("the script has finished")
 }
 
 #[test]

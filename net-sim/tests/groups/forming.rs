@@ -1,4 +1,4 @@
-//! Groups come about, agree, and outlive their leader.
+//! Tests that groups bootstrap, replicate commands and survive the loss of their leader.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::journal::{Journal, Line, Notes, join, join_with, key, write};
 const HOSTS: [&str; 3] = ["a", "b", "c"];
 const LINES: u32 = 20;
 
-/// Waits until this node has applied so many lines, and gives them.
+/// Waits until this node has applied at least `count` lines, and returns them.
 async fn lines(group: &Group<Journal>, count: usize) -> Result<Vec<Line>, QueryError> {
     loop {
         let more = group.when().committed();
@@ -31,14 +31,15 @@ fn three_hosts_form_a_group_and_come_to_the_same_history() {
             simulation.host(name, move |network| async move {
                 let group = join(&network).await?;
                 group.when().online().await?;
-                // Nobody has what all wait for, and leaves again, before this one has written.
+                // Wait for all voters before writing, so that no host can finish and leave before
+                // the others have joined.
                 while group.status().voters.len() < HOSTS.len() {
                     group.when().committed().await?;
                 }
                 let notes = Notes::default();
                 write(&group, name, 0..LINES, &notes).await?;
                 let all = lines(&group, HOSTS.len() * LINES as usize).await?;
-                // Exactly once, and in the order in which each host wrote.
+                // Each line is applied exactly once, in the order in which its host wrote it.
                 for host in HOSTS {
                     let of_host = all.iter().filter(|line| line.host == host);
                     assert!(of_host.map(|line| line.number).eq(0..LINES));
@@ -127,7 +128,7 @@ fn the_group_goes_on_without_its_leader() {
             control
                 .wait_until(|| notes.acknowledged().len() == count)
                 .await;
-            let leader = notes.leader_of("a").expect("a leader took the commands");
+            let leader = notes.leader_of("a").expect("a leader accepted the commands");
             control.crash(leader.as_str());
             let crashed_at = control.elapsed();
             let left: Vec<&str> = HOSTS.into_iter().filter(|host| *host != leader).collect();
@@ -169,8 +170,8 @@ fn a_node_with_another_storage_is_named_on_both_sides_and_creates_no_group() {
                     events.recv().await.transpose()?
                 {
                     let text = difference.to_string();
-                    assert!(text.contains("in memory, the other one on disk"), "{text}");
-                    // It is to find this node here.
+                    assert!(text.contains("in memory, but the other node stores it on disk"), "{text}");
+                    // Keep running, so that "c" can discover this node.
                     tokio::time::sleep(Duration::from_secs(20)).await;
                     return Ok(());
                 }

@@ -1,4 +1,4 @@
-//! What the groups of these tests replicate, and what their hosts have in common.
+//! The state machine and the helpers that the group tests share.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,13 +20,13 @@ pub(crate) struct Line {
     pub(crate) number: u32,
 }
 
-/// Keeps all lines in the order of the log.
+/// A state machine that stores all lines in log order.
 #[derive(Default)]
 pub(crate) struct Journal(Vec<Line>);
 
 impl StateMachine for Journal {
     type Command = Line;
-    /// How many lines there are with it.
+    /// The number of lines, including the new one.
     type Output = u32;
     type Query = ();
     type QueryResult = Vec<Line>;
@@ -54,7 +54,7 @@ pub(crate) fn key() -> GroupKey {
     GroupKey::from_bytes([7; 32])
 }
 
-/// Joins the group of these tests.
+/// Joins the test group with in-memory storage.
 pub(crate) async fn join(network: &Network) -> Result<Group<Journal>, JoinError> {
     join_with(network, Storage::InMemory, ConsensusConfig::default()).await
 }
@@ -73,19 +73,19 @@ pub(crate) async fn join_with(
         .await
 }
 
-/// What the hosts of one run tell each other, and the script, past the network.
+/// The observations that the hosts and the script share outside the simulated network.
 #[derive(Clone, Default)]
 pub(crate) struct Notes(Rc<RefCell<Inner>>);
 
 #[derive(Default)]
 struct Inner {
-    /// The acknowledged lines, in the order in which they were.
+    /// The acknowledged lines, in order of acknowledgement.
     acknowledged: Vec<Line>,
-    /// The hosts whose strong queries were answered, in the order in which they were.
+    /// The hosts whose strong queries succeeded, in order of completion.
     answered: Vec<String>,
     /// The leader that each host sees.
     leaders: BTreeMap<String, Option<String>>,
-    /// What each host has applied.
+    /// The lines that each host has applied.
     kept: BTreeMap<String, Vec<Line>>,
 }
 
@@ -106,7 +106,7 @@ impl Notes {
         self.0.borrow().leaders.get(host).cloned().flatten()
     }
 
-    /// What the host has applied now.
+    /// Records the lines that `host` has applied so far.
     pub(crate) fn keep(&self, host: &str, lines: Vec<Line>) {
         self.0.borrow_mut().kept.insert(host.to_owned(), lines);
     }
@@ -130,7 +130,7 @@ impl Notes {
     }
 }
 
-/// Executes numbered lines one after the other, and notes each.
+/// Executes numbered lines sequentially, and records each acknowledgement.
 pub(crate) async fn write(
     group: &Group<Journal>,
     host: &str,

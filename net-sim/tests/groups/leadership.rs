@@ -1,4 +1,4 @@
-//! Leadership follows the health of the application.
+//! Tests leadership preferences and transfers.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Leaving groups, and what ends with them.
+//! Tests leaving a group.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -75,7 +75,7 @@ fn dropping_the_last_handle_leaves() {
         .host("a", |network| async move {
             let group = join(&network).await?;
             group.when().online().await?;
-            // Alone again once b's handle is dropped.
+            // Wait until "b" has dropped its handle and this node is the only member again.
             loop {
                 let left = group.bonds().is_empty() && group.status().voters.len() == 1;
                 let seen = network.discovery().catalog().peers_count() > 0;
@@ -102,7 +102,8 @@ fn a_node_that_was_away_while_all_others_left_goes_on_alone() {
     }
 }
 
-/// a and b leave while c is cut off. Then c reaches a, and `later` b too.
+/// Hosts "a" and "b" leave while "c" is partitioned. Then "c" reconnects to "a" and, after the
+/// delay `later`, to "b".
 fn the_last_goes_on(seed: u64, later: Duration) {
     let notes = Notes::default();
     let mut simulation = Simulation::new(seed).duration(Duration::from_secs(120));
@@ -126,14 +127,14 @@ fn the_last_goes_on(seed: u64, later: Duration) {
                     notes.acknowledge(line(3));
                     notes.keep(name, group.query((), Strong).await?.result);
                 } else {
-                    // Cut off from c by now.
+                    // Wait until the script has partitioned "c".
                     while notes.leader_of("cut").is_none() {
                         sleep(Duration::from_millis(100)).await;
                     }
                     group.leave().await?;
                     has_left.set(has_left.get() + 1);
                 }
-                // The nodes run on: only their group has ended.
+                // The nodes keep running after they have left the group.
                 std::future::pending().await
             }
         });
@@ -143,10 +144,11 @@ fn the_last_goes_on(seed: u64, later: Duration) {
         let (told, has_left) = (told.clone(), has_left.clone());
         watch_the_last(control, told, has_left, later)
     });
-    simulation.run().expect("the last one goes on");
+    simulation.run().expect("the last member should continue");
 }
 
-/// Cuts c off, lets the others leave meanwhile, and expects c to go on soon after it is back.
+/// Partitions "c" while the others leave, and expects "c" to accept writes soon after the partition
+/// heals.
 async fn watch_the_last(control: Control, told: Notes, has_left: Rc<Cell<u32>>, later: Duration) {
     let is_ready = || {
         ["a", "b", "c"]

@@ -1,4 +1,4 @@
-//! The `info` log explains each state change, and is silent otherwise.
+//! Tests that the `info` log reports each state change and nothing else.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// The time by which the cluster has formed.
 const FORMED: Duration = Duration::from_secs(20);
 
-/// Makes `a` the first leader and `b` the second, whatever the timing of the elections is.
+/// Ensures that `a` is the first leader and `b` the second, regardless of election timing.
 async fn node(network: Network, name: &str, first: PeerId, writes: bool) -> AppResult {
     let config = CollectionConfig::default().with_storage(Storage::Durable);
     let prices = Map::<u64, u64>::builder(&network, "prices")

@@ -1,8 +1,8 @@
-//! Whole nodes that form groups, under simulated faults.
+//! Tests Raft groups on whole nodes under simulated faults.
 
 #![expect(
     clippy::disallowed_methods,
-    reason = "applications keep time by tokio, whose clock is simulated"
+    reason = "applications use tokio's clock, which is simulated"
 )]
 
 mod authorization;

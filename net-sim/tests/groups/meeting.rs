@@ -1,4 +1,4 @@
-//! Two generations of one group that meet.
+//! Tests the resolution of a split brain between two generations of a group.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -12,11 +12,11 @@ use tokio::time::sleep;
 
 use crate::journal::{Line, Notes, join};
 
-/// What a host was told of the generation of the group that it had belonged to: its state, and how it stands.
+/// For each discarded generation, the reporting host, the discarded state and its metadata.
 type Told = Rc<RefCell<Vec<(&'static str, Vec<Line>, Discarded)>>>;
 
-/// Writes a line now and then, `lines` in all, and notes what is acknowledged, what it has, and what it has gone through. It
-/// listens to no events: what it looks for waits for it.
+/// Writes `lines` lines, and records the acknowledgements, the applied state and the generation
+/// changes. Does not subscribe to events, because generation changes are retained until taken.
 async fn live(
     network: Network,
     name: &'static str,
@@ -41,7 +41,7 @@ async fn live(
                     notes.acknowledge(line);
                     written += 1;
                 }
-                // What is given up is not written again: it shows what was lost.
+                // Do not retry a discarded write, so that the test can see which writes were lost.
                 Err(CommandError::Discarded { .. }) => written += 1,
                 Err(_) => {}
             }
@@ -62,8 +62,9 @@ async fn live(
     }
 }
 
-/// Runs hosts that write so many lines, cut into two parts from the start; gives what was acknowledged, what each
-/// has in the end, and what hosts were told. All have the same in the end.
+/// Runs two sides that are partitioned from the start, heals the partition, and waits until all
+/// hosts converge. Each host is listed with the number of lines that it writes. Returns the
+/// acknowledged lines, the final state and the reports of discarded generations.
 fn meet(
     seed: u64,
     left: &[(&'static str, u32)],
@@ -114,10 +115,10 @@ fn meet(
                     })
                 })
                 .await;
-            assert!(first.is_some(), "the group is led");
+            assert!(first.is_some(), "the group should have a leader");
         }
     });
-    simulation.run().expect("the generations meet");
+    simulation.run().expect("the split brain should be resolved");
     let acknowledged = notes.acknowledged().into_iter().collect();
     (acknowledged, notes.kept_by("a"), told)
 }

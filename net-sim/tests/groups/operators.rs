@@ -1,4 +1,4 @@
-//! What operators have groups do from a node that is in none of them.
+//! Tests admin commands sent from a node that is not a group member.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,13 +19,13 @@ use crate::journal::{join_with, key};
 const HOSTS: [&str; 3] = ["a", "b", "c"];
 const SECRET: &str = "only we know it";
 
-/// The peers that run as these hosts.
+/// The host name of each peer.
 pub(crate) type Names = Rc<RefCell<BTreeMap<PeerId, &'static str>>>;
 
-/// What the operator tells the script.
+/// The operator's requests to the script.
 #[derive(Default)]
 struct Wishes {
-    /// A host that is to crash for good.
+    /// A host to crash permanently.
     crash: Option<&'static str>,
     is_done: bool,
 }
@@ -37,7 +37,7 @@ pub(crate) struct Operator {
 }
 
 impl Operator {
-    /// What the members that answer say of their one group.
+    /// Returns the group reports of the members that respond within one second.
     pub(crate) async fn reports(&self) -> Vec<(PeerId, GroupReport)> {
         let peers: Vec<PeerId> = self.names.borrow().keys().copied().collect();
         let mut reports = Vec::new();
@@ -52,7 +52,7 @@ impl Operator {
         reports
     }
 
-    /// Waits until a leader is known whose report is as wanted.
+    /// Waits for an online leader whose report satisfies `is_wanted`.
     pub(crate) async fn led(
         &self,
         is_wanted: impl Fn(PeerId, &GroupReport) -> bool,
@@ -67,7 +67,7 @@ impl Operator {
         }
     }
 
-    /// Has a peer do something that it does not refuse.
+    /// Sends `operation` to `peer` and asserts that it is accepted.
     async fn obeyed(&self, peer: PeerId, group: GroupId, operation: Operation) {
         let done = self.operate(peer, group, operation).await;
         assert_eq!(done, Ok(()), "{operation:?}");
@@ -88,7 +88,8 @@ impl Operator {
     }
 }
 
-/// Three hosts with a durable group in a network with a secret, and an operator who has his wishes fulfilled.
+/// Creates three hosts with a durable group and a network secret, and a script that executes the
+/// operator's requests.
 fn hosts(seed: u64, names: &Names, wishes: &Rc<RefCell<Wishes>>) -> Simulation {
     let mut simulation = Simulation::new(seed).duration(Duration::from_secs(120));
     for name in HOSTS {
@@ -134,7 +135,7 @@ fn an_operator_hands_over_leadership_removes_a_dead_voter_and_has_the_last_one_g
             operate(Operator { network, names }, wishes)
         },
     );
-    simulation.run().expect("the operator has its way");
+    simulation.run().expect("all admin commands should succeed");
 }
 
 async fn operate(operator: Operator, wishes: Rc<RefCell<Wishes>>) -> AppResult {
@@ -163,9 +164,9 @@ async fn operate(operator: Operator, wishes: Rc<RefCell<Wishes>>) -> AppResult {
         .await;
     let (second, _) = operator.led(|peer, _| peer != first).await;
 
-    // One that is heard stays, also where an operator takes it for dead.
+    // A reachable voter remains a voter even if an operator tries to remove it.
     let third = others.into_iter().find(|peer| *peer != second);
-    let third = third.expect("there are three");
+    let third = third.expect("there are three voters");
     operator
         .obeyed(second, group, Operation::Remove(third))
         .await;
@@ -178,7 +179,7 @@ async fn operate(operator: Operator, wishes: Rc<RefCell<Wishes>>) -> AppResult {
     } else {
         leader
     };
-    // Its silence is noticed a little later.
+    // Retry until the leader has detected the failure.
     let (leader, _) = loop {
         operator
             .obeyed(leader, group, Operation::Remove(first))
@@ -271,5 +272,5 @@ fn a_node_that_names_operators_accepts_only_those_and_requires_no_write_key() {
         let is_done = wait_for.clone();
         async move { control.wait_until(|| *is_done.borrow()).await }
     });
-    simulation.run().expect("only operators are obeyed");
+    simulation.run().expect("only commands from named operators should be accepted");
 }

@@ -1,4 +1,4 @@
-//! Groups whose voters are gone for good, and go on from what is left.
+//! Tests the recovery of groups that have permanently lost a majority of their voters.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -14,19 +14,19 @@ use crate::journal::{Line, Notes, join_with, write};
 const HOSTS: [&str; 3] = ["a", "b", "c"];
 const LINES: u32 = 5;
 
-/// What a script and its hosts tell each other.
+/// The state that the script shares with the hosts.
 #[derive(Clone, Default)]
 struct Board {
     notes: Notes,
-    /// What hosts were told of recovers, and whether that was by proof.
+    /// The hosts that observed a recovery, each with whether the loss of the voters was proved.
     recovered: Rc<RefCell<Vec<(&'static str, bool)>>>,
     stalled: Rc<RefCell<Vec<&'static str>>>,
-    /// The host at which an operator orders a recovery.
+    /// The host on which to force a recovery.
     ordered: Rc<RefCell<Option<&'static str>>>,
 }
 
 impl Board {
-    /// Something that was acknowledged, and that the host does not have.
+    /// Returns an acknowledged line that `host` has not applied, if any.
     fn lost_by(&self, host: &str) -> Option<Line> {
         let kept = self.notes.kept_by(host);
         let acknowledged = self.notes.acknowledged();
@@ -34,7 +34,8 @@ impl Board {
     }
 }
 
-/// Writes some lines in its first life, and one more after each recover; notes what it has and what it is told.
+/// Writes `LINES` lines in the first boot and one more after each recovery. Records the applied
+/// state and the events.
 async fn live(network: Network, name: &'static str, storage: Storage, board: Board) -> AppResult {
     let group = join_with(&network, storage, ConsensusConfig::default()).await?;
     let mut events = group.events();
@@ -137,7 +138,7 @@ fn a_majority_in_memory_that_starts_again_costs_nothing_that_one_is_left_to_know
                 .await;
         }
     });
-    simulation.run().expect("the group goes on");
+    simulation.run().expect("the group should recover");
     assert!(
         board
             .recovered
@@ -167,7 +168,7 @@ fn a_durable_group_stands_still_until_an_operator_has_it_go_on() {
             control
                 .wait_until(|| !board.stalled.borrow().is_empty())
                 .await;
-            // They may come back at any time.
+            // Recovery is not automatic, because durable voters may return at any time.
             control.sleep(Duration::from_secs(30)).await;
             assert!(board.recovered.borrow().is_empty());
             *board.ordered.borrow_mut() = Some("c");
@@ -178,11 +179,11 @@ fn a_durable_group_stands_still_until_an_operator_has_it_go_on() {
             control.wait_until(|| board.lost_by("c").is_none()).await;
         }
     });
-    simulation.run().expect("the group goes on");
+    simulation.run().expect("the group should recover");
     assert_eq!(*board.stalled.borrow(), ["c"]);
 }
 
-/// What a host was told of recovers, and what it belonged to when it had joined, each time.
+/// The generations that a host saw in recovery events (`told`) and after each join (`found`).
 #[derive(Clone, Default)]
 struct Belongings {
     told: Rc<RefCell<Vec<Generation>>>,
@@ -216,7 +217,7 @@ fn a_host_is_told_of_a_reform_once_no_crash_takes_it_back() {
     let belongings = Belongings::default();
     let mut simulation = Simulation::new(43).duration(Duration::from_secs(180));
     for name in ["a", "b", "c"] {
-        // The others are not looked at.
+        // Only "c" is observed.
         let belongings = if name == "c" {
             belongings.clone()
         } else {
@@ -235,7 +236,7 @@ fn a_host_is_told_of_a_reform_once_no_crash_takes_it_back() {
             control.sleep(Duration::from_secs(10)).await;
             control.crash(["a", "b"]);
             control.wait_until(|| *belongings.stalled.borrow()).await;
-            // A sync takes seconds.
+            // Slow the disk, so that each sync takes seconds.
             control.slow_disk("c", 2_000);
             *belongings.ordered.borrow_mut() = true;
             control
@@ -249,7 +250,7 @@ fn a_host_is_told_of_a_reform_once_no_crash_takes_it_back() {
                 .await;
         }
     });
-    simulation.run().expect("the group goes on");
+    simulation.run().expect("the group should recover");
     let (told, found) = (belongings.told.borrow(), belongings.found.borrow());
     assert_eq!(found[1], Some(told[0]), "before: {:?}", found[0]);
 }

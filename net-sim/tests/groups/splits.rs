@@ -1,4 +1,4 @@
-//! A group that is cut in two.
+//! Tests a group under a network partition.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use crate::journal::{Line, Notes, join_with};
 
 const HOSTS: [&str; 5] = ["a", "b", "c", "d", "e"];
 
-/// What was on its way when the network was cut may be acknowledged so long afterwards.
+/// The time after the partition during which requests that were in flight may still succeed.
 const ON_ITS_WAY: Duration = Duration::from_millis(300);
 
-/// Writes and reads all the time, and notes what is acknowledged and answered.
+/// Writes and reads continuously, and records the successful requests.
 async fn work(
     network: Network,
     name: &'static str,
@@ -63,7 +63,7 @@ fn of_a_group_cut_in_two_the_minority_stands_still_and_nothing_acknowledged_is_l
             control
                 .wait_until(|| HOSTS.iter().all(|host| notes.answers_of(host) > 20))
                 .await;
-            let leader = notes.leader_of("a").expect("somebody leads");
+            let leader = notes.leader_of("a").expect("there is a leader");
             let follower = HOSTS.into_iter().find(|host| *host != leader);
             let minority = [leader.clone(), follower.unwrap_or_default().to_owned()];
             let majority: Vec<String> = HOSTS
@@ -75,7 +75,7 @@ fn of_a_group_cut_in_two_the_minority_stands_still_and_nothing_acknowledged_is_l
             let cut_at = control.elapsed();
             control.sleep(ON_ITS_WAY).await;
             let (writes, reads) = (notes.acknowledged().len(), notes.answered().len());
-            // The majority has another leader within two election timeouts, and goes on.
+            // The majority elects a new leader within two election timeouts and stays available.
             control
                 .wait_until(|| {
                     majority.iter().all(|host| {
@@ -92,7 +92,7 @@ fn of_a_group_cut_in_two_the_minority_stands_still_and_nothing_acknowledged_is_l
                 assert!(majority.contains(&line.host), "{line:?} was acknowledged");
             }
             for host in &notes.answered()[reads..] {
-                assert!(majority.contains(host), "{host} was answered");
+                assert!(majority.contains(host), "a query succeeded on {host}");
             }
             control.repair_all();
             let acknowledged = notes.acknowledged();
@@ -104,7 +104,7 @@ fn of_a_group_cut_in_two_the_minority_stands_still_and_nothing_acknowledged_is_l
                     })
                 })
                 .await;
-            // And all take part again.
+            // All hosts serve requests again.
             let before: Vec<usize> = HOSTS.iter().map(|host| notes.answers_of(host)).collect();
             control
                 .wait_until(|| {

@@ -1,4 +1,4 @@
-//! After a future or a handle is dropped, the same call works immediately.
+//! Tests cancel safety. After a future or a handle is dropped, the same call must work immediately.
 
 use std::error::Error;
 use std::future::pending;

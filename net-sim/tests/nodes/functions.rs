@@ -1,4 +1,4 @@
-//! Calls between nodes, while handlers crash, are cut off, and are slow.
+//! Tests RPC between nodes with crashed, partitioned and slow handlers.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -38,17 +38,17 @@ struct New {
     id: u64,
 }
 
-// The same function in two builds.
+// Two versions of one function, as in different builds.
 function!(LookOld = fn(Old) -> Result<Old, String>, "look");
 function!(LookNew = fn(New) -> Result<New, String>, "look");
 
-// One name, and types of which neither can read the other.
+// Two declarations with the same name and incompatible types.
 function!(AskNumber = fn(u64) -> u64, "ask");
 function!(AskWords = fn(Vec<String>) -> u64, "ask");
 
 const MS: fn(u64) -> Duration = Duration::from_millis;
 
-/// Serves functions until the node ends.
+/// Keeps the handlers running until the node stops.
 async fn serve(handlers: Vec<Result<Handler, HandlerError>>) -> AppResult {
     let handlers = handlers.into_iter().collect::<Result<Vec<_>, _>>()?;
     std::future::pending::<()>().await;
@@ -102,7 +102,7 @@ fn a_call_has_a_reply_or_says_why_not() {
             let begun = network.clock().now();
             assert_eq!(brief.call(1_000).await, Err(CallError::TimedOut));
             assert!(network.clock().now().since(begun) < MS(201));
-            // The handler was told, and has room again.
+            // The timeout cancelled the handler, so its slot is free again.
             assert_eq!(slow.call(100).await, Ok(100));
             let one = slow.call(1_000);
             let other = async {
@@ -111,7 +111,7 @@ fn a_call_has_a_reply_or_says_why_not() {
             };
             let (one, other) = futures_util::future::join(one, other).await;
             assert_eq!(one, Ok(1_000));
-            // The last attempt may still be on its way.
+            // The last attempt may still be in flight.
             assert!(matches!(other, Err(CallError::Busy | CallError::TimedOut)));
 
             let nobody = Pay::caller(&network).build().with_timeout(MS(500));
@@ -139,7 +139,7 @@ fn long_requests_that_wait_keep_none_from_running() {
                     let clock = clock.clone();
                     async move {
                         clock.sleep(MS(10)).await;
-                        // Twice as long as a reply may be, where the request is short.
+                        // Respond to a short request with twice the maximum reply size.
                         let reply = if bytes.len() < LEN { 32 << 20 } else { 1 };
                         Ok(vec![0; reply])
                     }
@@ -182,10 +182,10 @@ fn builds_with_other_types_understand_each_other() {
     simulation.run_twice().unwrap();
 }
 
-/// How often each call has run, over all lives of all hosts.
+/// The number of executions of each call, across all hosts and boots.
 type Runs = Arc<Mutex<BTreeMap<u64, u32>>>;
 
-/// Serves functions that count.
+/// Serves functions that count their executions.
 async fn work(network: Network, runs: Runs) -> AppResult {
     let clock = network.clock();
     let run = move |number: u64| {
@@ -193,7 +193,7 @@ async fn work(network: Network, runs: Runs) -> AppResult {
         async move {
             *runs
                 .lock()
-                .expect("nobody panics")
+                .expect("the lock is not poisoned")
                 .entry(number)
                 .or_default() += 1;
             clock.sleep(MS(number % 50)).await;
@@ -206,7 +206,8 @@ async fn work(network: Network, runs: Runs) -> AppResult {
     serve(vec![pay, draw]).await
 }
 
-/// Hosts that work crash and are cut off, and one that calls them is only cut off.
+/// Creates workers that crash and are partitioned. A caller that is added later is partitioned but
+/// never crashes.
 fn simulation(seed: u64, runs: &Runs) -> Simulation {
     let mut plan = FaultPlan::for_seed(seed);
     plan.crashes = None;
@@ -253,11 +254,12 @@ fn what_is_not_idempotent_never_runs_twice_for_one_call() {
                         0 => pay.with_key(u128::from(number).to_le_bytes()),
                         _ => pay.clone(),
                     };
-                    // Executors run in steps, and clocks drift. Where this host was paused, the call is over as soon as it runs again.
+                    // Allow some slack, because executors run in steps and clocks drift. If this
+                    // host was paused, the call ends as soon as the host resumes.
                     let call = pin!(pay.call(number));
                     let late = pin!(clock.sleep(MS(3_100)));
                     let Either::Left((result, _)) = select(call, late).await else {
-                        panic!("call {number} goes on");
+                        panic!("call {number} exceeded its timeout");
                     };
                     let count = runs.lock().unwrap().get(&number).copied().unwrap_or(0);
                     assert!(count <= 1, "call {number} has run {count} times");
@@ -353,7 +355,7 @@ fn a_call_with_a_key_is_repeated_whatever_another_handler_has_refused() {
                     control
                         .wait_until(|| !runs.lock().unwrap().is_empty())
                         .await;
-                    // Longer than a silent connection is kept.
+                    // The partition lasts longer than the idle timeout of a connection.
                     control.partition("caller", "answers");
                     control.sleep(MS(15_000)).await;
                     control.repair("caller", "answers");

@@ -1,4 +1,4 @@
-//! Jobs go to free workers, and each ends in a callback.
+//! Tests that jobs are dispatched to free workers and that each job ends with a callback.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::sync::{Arc, Mutex};
@@ -24,7 +24,7 @@ struct Log {
 
 type Shared = Arc<Mutex<Log>>;
 
-/// Runs one job at a time, from `starts` until `stops`.
+/// Runs one job at a time. Starts after `starts` seconds, and shuts down `stops` seconds later.
 async fn work(
     network: Network,
     name: &'static str,
@@ -49,7 +49,7 @@ async fn work(
 
 const ALWAYS: (u32, u32) = (0, 1_000);
 
-/// Runs `boss` from the fifth second on, with one worker for each of `lives`.
+/// Runs `boss` after five seconds, with one worker for each schedule in `lives`.
 fn cluster<F: Future<Output = AppResult> + 'static>(
     lives: &[(u32, u32)],
     configure: fn(CallerBuilder<u32, u32, Never>) -> CallerBuilder<u32, u32, Never>,

@@ -1,4 +1,4 @@
-//! Which node holds a key, while nodes crash and are cut off.
+//! Tests the mutual exclusion of leases under crashes and partitions.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -15,23 +15,24 @@ const LOCKS: StoreId = unique_id!("locks");
 const WORKERS: [&str; 3] = ["a", "b", "c"];
 const TIME_TO_LIVE: Duration = Duration::from_secs(3);
 
-/// What all workers do under one lock, as it is seen from outside of the cluster.
+/// A global view of the critical section that the lock protects.
 #[derive(Default)]
 struct Work {
-    /// The token of the worker that is at it.
+    /// The fencing token of the worker that is in the critical section.
     at_work: Cell<Option<u64>>,
     latest: Cell<u64>,
     done: Cell<u32>,
 }
 
-/// A worker that is at it, until this is dropped, as by a crash.
+/// A guard that marks a worker as being in the critical section until it is dropped, including by a
+/// crash.
 struct AtWork<'a>(&'a Work);
 
 impl Work {
     fn begin(&self, lock: &Lease<u8>) -> AtWork<'_> {
         let token = lock.token();
         let other = self.at_work.replace(Some(token));
-        assert_eq!(other, None, "two hold the lock");
+        assert_eq!(other, None, "two nodes hold the lock");
         let former = self.latest.replace(token);
         assert!(former < token, "token {token} comes after {former}");
         AtWork(self)
@@ -49,7 +50,7 @@ async fn works(network: Network, work: Rc<Work>) -> AppResult {
     let locks = Leases::<u8>::open_with_config(&network, LOCKS, config).await?;
     let clock = network.clock();
     loop {
-        // It fails where this node has no quorum for too long.
+        // Locking fails if this node is without a quorum for too long.
         let Ok(lock) = locks.lock(0).await else {
             continue;
         };
@@ -66,7 +67,7 @@ async fn works(network: Network, work: Rc<Work>) -> AppResult {
     }
 }
 
-/// Three nodes that work under one lock for a minute, while some of them are hit by `faults`.
+/// Creates three nodes that compete for one lock for a minute under `faults`.
 fn workers(seed: u64, faults: FaultPlan) -> Simulation {
     let work = Rc::new(Work::default());
     let judged = work.clone();
@@ -80,7 +81,7 @@ fn workers(seed: u64, faults: FaultPlan) -> Simulation {
                 judged.done.set(0);
                 network.clock().sleep(Duration::from_secs(60)).await;
                 let done = judged.done.get();
-                assert!(done >= 2, "the lock was of use {done} times");
+                assert!(done >= 2, "the critical section completed only {done} times");
                 Ok(())
             }
         });
@@ -137,7 +138,7 @@ fn the_lock_of_a_dead_node_is_free_soon_after_its_time_to_live() {
                 let lock = locks.lock(0).await?;
                 let waited = clock.now().since(dies);
                 let range = Duration::from_secs(10)..Duration::from_secs(30);
-                assert!(range.contains(&waited), "it waited for {waited:?}");
+                assert!(range.contains(&waited), "waited for {waited:?}");
                 assert!(lock.release().await);
                 Ok(())
             }

@@ -1,4 +1,4 @@
-//! Whole nodes under simulated faults: how they find each other, their streams, and who holds a lease.
+//! Tests discovery, streams, functions, tickets and leases on whole nodes under simulated faults.
 
 #[path = "../common/cancel.rs"]
 mod cancel;

@@ -1,4 +1,4 @@
-//! Nodes without bootstrap peers, which find each other by themselves.
+//! Tests local discovery between nodes that have no bootstrap addresses.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ const SAID: StoreId = unique_id!("said");
 const HEARD: StoreId = unique_id!("heard");
 const HOSTS: [&str; 5] = ["a", "b", "c", "d", "e"];
 
-/// Hosts that start at these times, and what they do then.
+/// Creates hosts that start at the times in `starts` and then run `app`.
 fn hosts<F>(
     seed: u64,
     starts: &[Duration],
@@ -72,7 +72,7 @@ fn a_bootstrap_peer_that_is_known_by_its_id_alone_is_found() {
             }
         })
     });
-    simulation.run().expect("they find each other");
+    simulation.run().expect("the nodes should discover each other");
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn nodes_that_start_together_keep_what_each_has_written() {
                 .online_writer()
                 .await?;
             said.insert(name.to_owned(), 1).await?;
-            // Were there two groups, the writes of one would be discarded.
+            // If two groups were created, the writes of one would be discarded.
             while said.view().len() < count {
                 network.clock().sleep(Duration::from_millis(50)).await;
             }
@@ -118,7 +118,7 @@ fn the_others_decide_once_the_first_has_left() {
             return Ok(());
         }
         network.clock().sleep(Duration::from_secs(2)).await;
-        // Nobody has created this one yet.
+        // This collection does not exist yet.
         let heard = Map::<String, u32>::builder(&network, HEARD)
             .online_writer()
             .await?;

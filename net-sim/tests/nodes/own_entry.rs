@@ -94,6 +94,6 @@ fn a_join_directly_after_add_ticket_does_not_warn() {
     let log = warnings(|| _ = simulation.run().unwrap());
     let about_tickets = log
         .lines()
-        .filter(|line| line.contains("ticket of the kind"));
+        .filter(|line| line.contains("ticket of the required class"));
     assert_eq!(about_tickets.count(), 1, "{log}");
 }

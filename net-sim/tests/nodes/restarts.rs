@@ -1,4 +1,4 @@
-//! Nodes that start again find each other.
+//! Tests that nodes rediscover each other after a restart.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use smalti_sim::{AppResult, Simulation};
 const DURABLE: [&str; 5] = ["a", "b", "c", "d", "e"];
 const SOON: Duration = Duration::from_secs(5);
 
-/// How many peers each host knows.
+/// The number of peers in each host's catalog.
 type Known = Rc<RefCell<BTreeMap<&'static str, usize>>>;
 
 async fn watch(network: Network, name: &'static str, known: Known) -> AppResult {
@@ -26,7 +26,7 @@ async fn watch(network: Network, name: &'static str, known: Known) -> AppResult 
     }
 }
 
-/// Nodes with data directories, which all have the host "first" as their only bootstrap peer.
+/// Creates nodes with data directories. Their only bootstrap peer is the host "first".
 fn durable_nodes(seed: u64, known: &Known) -> Simulation {
     let first = |_network| std::future::pending();
     let mut simulation = Simulation::new(seed).service("first", first);
@@ -55,7 +55,7 @@ fn durable_nodes_whose_bootstrap_peer_is_gone_find_each_other_after_a_restart() 
                         .all(|host| known.borrow().get(host) == Some(&count))
                 };
                 control.wait_until(|| all_know(5)).await;
-                // What is known is written within this time.
+                // Wait until the known peers have been persisted.
                 control.sleep(Duration::from_secs(6)).await;
                 control.crash("first");
                 control.crash(DURABLE);
@@ -103,7 +103,8 @@ fn a_bootstrap_peer_that_comes_back_without_memory_is_found_by_those_who_knew_it
     }
 }
 
-/// A bootstrap peer that knows nobody, on the host with this place.
+/// Returns the builder of a bootstrap peer that knows no other peers. `place` is the last octet of
+/// its address.
 fn named_peer(place: u8) -> NetworkBuilder {
     NetworkBuilder::new("simulation")
         .with_secret_key("named")
@@ -112,7 +113,7 @@ fn named_peer(place: u8) -> NetworkBuilder {
 
 #[test]
 fn a_bootstrap_peer_that_comes_back_elsewhere_behind_its_host_name_is_found() {
-    // Ten seconds are what it takes to notice that it is gone.
+    // Detecting that the peer has failed requires ten seconds.
     for (seed, away) in [(1, 10), (2, 13), (3, 40), (4, 400)] {
         let known = Known::default();
         let seen = known.clone();

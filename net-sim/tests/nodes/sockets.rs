@@ -32,7 +32,7 @@ async fn ping(stream: &mut TcpStream, clock: &smalti_core::Network) -> io::Resul
     Ok(clock.clock().now() - begun)
 }
 
-/// Connects, lets `fault` happen at 1 s, and sends one byte at 2 s.
+/// Connects, injects `fault` at 1 s, and sends one byte at 2 s.
 fn ping_after<F: Future<Output = ()> + 'static>(
     fault: fn(Control) -> F,
     expect: fn(io::Result<Duration>),

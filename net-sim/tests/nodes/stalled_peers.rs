@@ -1,10 +1,12 @@
-//! A node faces peers that do not read any more: it gives them up, in time, and what it says to them last
-//! is not lost by what they say.
+//! Tests a node whose peers stop reading.
+//!
+//! The node must disconnect such peers within a bounded time, and incoming traffic must not cause
+//! its final messages to be lost.
 
 #![expect(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "applications keep time by tokio, whose clock is simulated"
+    reason = "applications use tokio's clock, which is simulated"
 )]
 
 use std::cell::Cell;
@@ -31,22 +33,22 @@ use tokio::time::{Instant, sleep, timeout};
 const GOSSIP: Alpn = Alpn::new("/smalti/gossip/1");
 const CATALOG: Alpn = Alpn::new("/smalti/catalog/1");
 
-/// How long a node lets a link take that it has closed.
+/// The time that a node waits for a closed link to drain.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// What goes to the node and back, and what it does in between, takes no longer.
+/// An upper bound on one round trip, including the node's processing time.
 const A_MOMENT: Duration = Duration::from_millis(500);
-/// Many more messages of the node's own entry than windows, buffers and queues hold.
+/// A number of replies with the node's entry that far exceeds all windows, buffers and queues.
 const FLOOD: usize = 1_800;
-/// Messages of it that fill the windows and buffers, but not the queue behind them.
+/// A number of replies that fills the windows and buffers, but not the send queue.
 const ALL_THAT_IS_BETWEEN: usize = 250;
-/// Later than the end of every test.
+/// A delay longer than any test.
 const NEVER: Duration = Duration::from_secs(100_000);
 
 type Failure = Box<dyn Error + Send + Sync>;
 type Received = Message<SignedPeerEntry>;
 
-/// Runs a node beside a peer that `behave` acts for by hand. The node's entry is some kilobytes long, and
-/// it leaves the network after `leaves_after`.
+/// Runs a node and a scripted peer that executes `behave`. The node's entry is a few kilobytes
+/// long, and the node shuts down after `leaves_after`.
 fn against_node<F>(leaves_after: Duration, behave: impl Fn(Peer) -> F + Copy + 'static)
 where
     F: Future<Output = AppResult> + 'static,
@@ -81,10 +83,10 @@ where
             }
         })
         .run()
-        .expect("the node does as it should");
+        .expect("the simulation should succeed");
 }
 
-/// A peer that speaks with the node by hand.
+/// A scripted peer that uses the wire protocol directly.
 struct Peer {
     endpoint: Arc<dyn Endpoint>,
     id: PeerId,
@@ -92,7 +94,7 @@ struct Peer {
 }
 
 impl Peer {
-    /// Dials the node for `protocol` and is admitted.
+    /// Dials the node for `protocol` and completes the hello exchange.
     async fn enter(&self, protocol: Alpn) -> Result<Arc<dyn Connection>, Failure> {
         let (node, addresses) = (self.node.id, self.node.addresses.clone());
         let connection = self.endpoint.dial(Some(node), addresses, protocol).await?;
@@ -114,7 +116,7 @@ impl Peer {
         encode_frame(&hello, HELLO_LEN_MAX, &mut frame)?;
         let mut stream = Stream::from(connection.open().await?);
         write(&mut stream.send, frame.freeze()).await?;
-        stream.next().await?.ok_or("the node says hello")?;
+        stream.next().await?.ok_or("expected a hello from the node")?;
         Ok(connection)
     }
 
@@ -126,7 +128,7 @@ impl Peer {
         let sender = PeerAddr::new(self.id, self.endpoint.addresses());
         link.say(&Message::Neighbor { priority, sender }).await?;
         loop {
-            let frame = link.next().await?.ok_or("the node answers")?;
+            let frame = link.next().await?.ok_or("expected a reply from the node")?;
             if let Received::NeighborReply { accepted, .. } = decode(&frame)? {
                 assert!(accepted);
                 return Ok((connection, link));
@@ -154,11 +156,12 @@ impl Stream {
         self.write_frame(&message.encode()).await
     }
 
-    /// Asks for entries in a session.
+    /// Requests the entries of `peers` in a catalog sync session.
     async fn want(&mut self, peers: &[PeerId]) -> Result<(), StreamError> {
-        // Questions, wants, records, and whether the turn goes on.
+        // The fields are the questions, the wanted peers, the records, and whether the turn
+        // continues.
         let turn = ([(); 0].as_slice(), peers, [(); 0].as_slice(), false);
-        let message = postcard::to_stdvec(&turn).expect("it has no unserializable part");
+        let message = postcard::to_stdvec(&turn).expect("the turn is serializable");
         self.write_frame(&message).await
     }
 
@@ -168,7 +171,7 @@ impl Stream {
         write(&mut self.send, frame.freeze()).await
     }
 
-    /// The next frame, or `None` at the end.
+    /// Returns the next frame, or `None` at the end of the stream.
     async fn next(&mut self) -> Result<Option<Bytes>, Failure> {
         let mut chunks = Vec::new();
         loop {
@@ -183,13 +186,12 @@ impl Stream {
         }
     }
 
-    /// Completes when the node has let go of the stream, without reading anything; gives how long that
-    /// took.
+    /// Waits, without reading, until the node stops the stream. Returns the elapsed time.
     async fn abandoned(&mut self) -> Result<Duration, Failure> {
         let begun = Instant::now();
         let stopped = poll_fn(|cx| self.send.poll_stopped(cx));
         let code = timeout(Duration::from_secs(60), stopped).await??;
-        code.ok_or("the node lets go of a stream that is not finished")?;
+        code.ok_or("the node should stop the unfinished stream")?;
         Ok(begun.elapsed())
     }
 }
@@ -202,7 +204,7 @@ async fn write(send: &mut Box<dyn SendStream>, bytes: Bytes) -> Result<(), Strea
     Ok(())
 }
 
-/// Nothing is acknowledged any more, so nothing is gained by waiting.
+/// A dead neighbour acknowledges nothing, so waiting for it would be pointless.
 #[test]
 fn a_node_leaves_at_once_although_its_neighbour_has_died() {
     let has_left = Rc::new(Cell::new(false));
@@ -234,7 +236,7 @@ fn a_node_leaves_at_once_although_its_neighbour_has_died() {
                     .await;
             }
         });
-    simulation.run().expect("it has left in time");
+    simulation.run().expect("the node should leave in time");
 }
 
 #[test]
@@ -246,12 +248,13 @@ fn a_neighbour_that_stops_reading_is_one_no_longer_and_its_link_ends() {
             let peers = peers.clone();
             link.say(&Message::Graft { peers }).await?;
         }
-        // The node has lost its only neighbour, so it looks for one: it knows but this.
+        // The node has lost its only neighbour, so it sends a new request to the only peer that it
+        // knows.
         let again = timeout(CLOSE_TIMEOUT, connection.accept()).await??;
-        let frame = Stream::from(again).next().await?.ok_or("the node asks")?;
+        let frame = Stream::from(again).next().await?.ok_or("expected a neighbour request")?;
         assert!(matches!(decode(&frame)?, Received::Neighbor { .. }));
         let taken = link.abandoned().await?;
-        assert!(taken <= CLOSE_TIMEOUT + A_MOMENT, "it took {taken:?}");
+        assert!(taken <= CLOSE_TIMEOUT + A_MOMENT, "took {taken:?}");
         Ok(())
     });
 }
@@ -267,9 +270,9 @@ fn a_link_that_the_node_has_closed_ends_though_the_peer_does_not_read() {
         sleep(A_MOMENT).await;
         link.say(&Message::Disconnect).await?;
         let taken = link.abandoned().await?;
-        // The node has something to send until then, so it gives the peer its time.
+        // The node still has data to send, so it waits for the full close timeout.
         let expected = CLOSE_TIMEOUT..CLOSE_TIMEOUT + A_MOMENT;
-        assert!(expected.contains(&taken), "it took {taken:?}");
+        assert!(expected.contains(&taken), "took {taken:?}");
         Ok(())
     });
 }
@@ -284,7 +287,7 @@ fn a_session_whose_peer_stops_reading_ends() {
         }
         let taken = session.abandoned().await?;
         let expected = CLOSE_TIMEOUT..CLOSE_TIMEOUT + A_MOMENT;
-        assert!(expected.contains(&taken), "it took {taken:?}");
+        assert!(expected.contains(&taken), "took {taken:?}");
         Ok(())
     });
 }
@@ -296,11 +299,11 @@ fn a_session_that_the_node_has_closed_ends_though_the_peer_does_not_read() {
         let mut session = Stream::from(connection.open().await?);
         session.want(&[peer.node.id; ALL_THAT_IS_BETWEEN]).await?;
         sleep(A_MOMENT).await;
-        // Nothing asked and nothing given is the end of a session.
+        // A turn with no requests and no records ends the session.
         session.want(&[]).await?;
         let taken = session.abandoned().await?;
         let expected = CLOSE_TIMEOUT..CLOSE_TIMEOUT + A_MOMENT;
-        assert!(expected.contains(&taken), "it took {taken:?}");
+        assert!(expected.contains(&taken), "took {taken:?}");
         Ok(())
     });
 }
@@ -315,7 +318,7 @@ fn a_departure_arrives_though_the_neighbour_reads_late_and_speaks_on() {
             let peers = vec![peer.node.id];
             link.say(&Message::Graft { peers }).await?;
         }
-        // The departure has to wait behind what the node has said before.
+        // The leave message is queued behind the node's earlier replies.
         while begun.elapsed() < leaves_after + Duration::from_secs(2) {
             link.say(&Message::Prune).await?;
             sleep(Duration::from_millis(1)).await;
@@ -326,8 +329,8 @@ fn a_departure_arrives_though_the_neighbour_reads_late_and_speaks_on() {
                 last = records.into_iter().next_back();
             }
         }
-        let last = last.ok_or("the node has said something")?.entry.verify()?;
-        assert!(last.is_departed(), "the last that was heard is {last:?}");
+        let last = last.ok_or("expected gossip from the node")?.entry.verify()?;
+        assert!(last.is_departed(), "the last entry received is {last:?}");
         Ok(())
     });
 }

@@ -1,4 +1,5 @@
-//! Producers that keep what they have sent, while links are lost and consumers come late, fall behind and start anew.
+//! Tests producers with a history, under link failures and with late, slow and restarting
+//! consumers.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -15,7 +16,7 @@ use smalti_sim::faults::FaultPlan;
 use smalti_sim::{AppResult, Simulation, check};
 
 const MS: fn(u64) -> Duration = Duration::from_millis;
-/// What each producer sends.
+/// The number of messages that each producer sends.
 const LEN: u64 = 400;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -29,7 +30,7 @@ fn is_urgent(number: u64) -> bool {
     number.is_multiple_of(9)
 }
 
-/// Sends all orders, whoever is there, and stays.
+/// Sends all orders regardless of subscribers, and then keeps the producer open.
 async fn produce(network: Network) -> AppResult {
     let producer = network.streams().producer::<Order>();
     let producer = producer
@@ -61,17 +62,17 @@ async fn send_orders(network: &Network, producer: &Producer<Order>) -> AppResult
     std::future::pending().await
 }
 
-/// The consumer of one producer, as it has to be told apart from others.
+/// Returns a builder for an order consumer that begins at `start` and has a small buffer.
 fn consumer(network: &Network, start: Start) -> ConsumerBuilder<Order> {
     let consumer = network.streams().consumer::<Order>();
     consumer.start(start).with_buffer_size(8)
 }
 
 async fn take(consumer: &mut Consumer<Order>) -> Result<(Order, Meta), &'static str> {
-    consumer.recv_with_meta().await.ok_or("the node has ended")
+    consumer.recv_with_meta().await.ok_or("the node has stopped")
 }
 
-/// Takes all from `next` on, of a single producer; `each` is called after each order.
+/// Receives all orders of a single producer from `next` on, and calls `each` after each order.
 async fn take_all<F: Future<Output = ()>>(
     consumer: &mut Consumer<Order>,
     mut next: u64,
@@ -82,7 +83,7 @@ async fn take_all<F: Future<Output = ()>>(
         assert_eq!(
             (order.number, meta.sequence),
             (next, next),
-            "in order, and none is missing"
+            "orders must arrive in order without gaps"
         );
         next += 1;
         each(next).await;
@@ -101,7 +102,7 @@ fn whoever_comes_late_falls_behind_or_loses_its_link_gets_all_that_is_kept() {
         let slow = |network: Network| async move {
             let mut orders = consumer(&network, Start::Oldest).build()?;
             let clock = network.clock();
-            // Longer than a consumer may hold up the others.
+            // Pause for longer than a consumer may block the others.
             let pause =
                 |next: u64| clock.sleep(MS(if next.is_multiple_of(60) { 3_000 } else { 0 }));
             take_all(&mut orders, 0, pause).await
@@ -131,12 +132,12 @@ fn whoever_comes_late_falls_behind_or_loses_its_link_gets_all_that_is_kept() {
             }
             while let Some(event) = futures_util::FutureExt::now_or_never(events.recv()) {
                 let is_missing = matches!(event, Some(Ok(ConsumerEvent::Lagged { .. })));
-                assert!(!is_missing, "what its criteria pass over is not missing");
+                assert!(!is_missing, "filtered messages must not be reported as missing");
             }
             Ok(())
         };
         let mut plan = FaultPlan::for_seed(seed);
-        // What is kept in memory goes with it.
+        // Disable crashes, because a crash loses an in-memory history.
         plan.crashes = None;
         Simulation::new(seed)
             .faults(plan)
@@ -160,10 +161,10 @@ fn a_producer_that_has_restarted_is_followed_from_its_first_message() {
             loop {
                 let (order, meta) = take(&mut orders).await?;
                 assert_eq!((order.number, meta.producer), (meta.sequence, producer));
-                // A new life begins with its first message.
+                // After a restart, the sequence starts again at zero.
                 assert!(
                     meta.sequence == due || meta.sequence == 0,
-                    "{meta:?}, {due} is due"
+                    "received {meta:?}, expected sequence {due}"
                 );
                 due = meta.sequence + 1;
                 if order.number == LEN - 1 {
@@ -184,10 +185,10 @@ fn a_producer_that_has_restarted_is_followed_from_its_first_message() {
     });
 }
 
-/// What a durable producer sends.
+/// A message of the durable producer.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Entry {
-    /// Tells the lives of the producer apart.
+    /// A random ID of the producer's boot.
     life: u64,
     number: u64,
     kind: u64,
@@ -195,18 +196,18 @@ struct Entry {
     text: String,
 }
 
-/// What was promised to be on disk.
+/// The entries that the producer has confirmed as durable.
 #[derive(Default)]
 struct Promised {
-    /// Of each life, how many entries.
+    /// The number of synced entries of each boot.
     synced: BTreeMap<u64, u64>,
-    /// The next entry is to be the last.
+    /// Whether the next entry must be the last.
     is_over: bool,
 }
 
 type Shared = Arc<Mutex<Promised>>;
 
-/// Sends entries until it is over, and asks for every tenth that all before it are on disk.
+/// Sends entries until the script ends the test, and waits for a sync after every tenth entry.
 async fn record(network: Network, promised: Shared) -> AppResult {
     let producer = network.streams().producer::<Entry>();
     let history = History::durable("entries");
@@ -217,7 +218,7 @@ async fn record(network: Network, promised: Shared) -> AppResult {
     let clock = network.clock();
     let life = u64::from_le_bytes(network.random_seed("life")[..8].try_into()?);
     for number in 0.. {
-        let is_last = promised.lock().expect("nobody panics").is_over;
+        let is_last = promised.lock().expect("the lock is not poisoned").is_over;
         let mut entry = Entry {
             life,
             number,
@@ -236,7 +237,7 @@ async fn record(network: Network, promised: Shared) -> AppResult {
             producer.synced().await?;
             promised
                 .lock()
-                .expect("nobody panics")
+                .expect("the lock is not poisoned")
                 .synced
                 .insert(life, number + 1);
         }
@@ -248,7 +249,8 @@ async fn record(network: Network, promised: Shared) -> AppResult {
     std::future::pending().await
 }
 
-/// Follows all lives of the producer: each from its first entry on, and without a gap.
+/// Checks that the entries of each boot of the producer arrive from the first entry on, without
+/// gaps.
 #[derive(Default)]
 struct Follower {
     next: BTreeMap<u64, u64>,
@@ -256,23 +258,23 @@ struct Follower {
 }
 
 impl Follower {
-    /// Whether the entry was the last. Only every `step`th is expected.
+    /// Checks `entry` and returns whether it is the last. Expects only every `step`th entry.
     fn take(&mut self, entry: &Entry, step: u64) -> bool {
         let Entry { life, number, .. } = *entry;
         let is_new = !self.next.contains_key(&life);
         assert!(
             is_new || self.life == Some(life),
-            "a life is over when another begins"
+            "entries of different boots must not interleave"
         );
         self.life = Some(life);
         let next = self.next.entry(life).or_default();
-        assert_eq!(number, *next, "in order, and none is missing");
+        assert_eq!(number, *next, "entries must arrive in order without gaps");
         *next += step;
         entry.is_last
     }
 
     fn check(&self, promised: &Shared) {
-        for (life, synced) in &promised.lock().expect("nobody panics").synced {
+        for (life, synced) in &promised.lock().expect("the lock is not poisoned").synced {
             let next = self.next.get(life).copied().unwrap_or(0);
             assert!(next >= *synced, "{next} of {synced} entries of {life:x}");
         }
@@ -292,7 +294,7 @@ fn what_was_on_disk_when_a_producer_crashed_is_sent_to_all() {
             network.clock().sleep(MS(after)).await;
             let mut orders = entries(&network).build()?;
             let mut follower = Follower::default();
-            while !follower.take(&orders.recv().await.ok_or("the node has ended")?, 1) {}
+            while !follower.take(&orders.recv().await.ok_or("the node has stopped")?, 1) {}
             follower.check(&promised);
             Ok(())
         };
@@ -301,7 +303,7 @@ fn what_was_on_disk_when_a_producer_crashed_is_sent_to_all() {
             let mut orders = entries(&network).with_criteria(wanted).build()?;
             let mut follower = Follower::default();
             loop {
-                let entry = orders.recv().await.ok_or("the node has ended")?;
+                let entry = orders.recv().await.ok_or("the node has stopped")?;
                 if entry.kind == 0 {
                     follower.take(&entry, 5);
                 }
@@ -320,7 +322,7 @@ fn what_was_on_disk_when_a_producer_crashed_is_sent_to_all() {
                 let orders = entries(&network).start(Start::After(position));
                 let mut orders = orders.build()?;
                 for _ in 0..30 {
-                    if follower.take(&orders.recv().await.ok_or("the node has ended")?, 1) {
+                    if follower.take(&orders.recv().await.ok_or("the node has stopped")?, 1) {
                         follower.check(&promised);
                         return Ok(());
                     }
@@ -343,27 +345,27 @@ fn what_was_on_disk_when_a_producer_crashed_is_sent_to_all() {
             .host("restarting", move |it| restarting(it, fourth.clone()))
             .script(move |control| {
                 let promised = promised.clone();
-                *promised.lock().expect("nobody panics") = Promised::default();
+                *promised.lock().expect("the lock is not poisoned") = Promised::default();
                 async move {
                     control.sleep(Duration::from_secs(30)).await;
-                    promised.lock().expect("nobody panics").is_over = true;
+                    promised.lock().expect("the lock is not poisoned").is_over = true;
                 }
             })
     });
 }
 
-/// What the orders of one life come to.
+/// The folded state of the orders of one boot.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Book {
     orders: u64,
     sum: u64,
-    /// So that it takes several parts on the way.
+    /// Makes the snapshot large enough to need several chunks.
     texts: Vec<String>,
 }
 
 impl Fold<Order> for Book {
     fn fold(&mut self, order: Order) {
-        assert_eq!(order.number, self.orders, "in order, and none is missing");
+        assert_eq!(order.number, self.orders, "orders must be folded in order without gaps");
         self.orders += 1;
         self.sum += order.number;
         self.texts.push(order.text);
@@ -377,7 +379,8 @@ fn a_view_has_the_state_of_a_producer_whatever_happens_on_the_way() {
         let producer = simulation.peer_id("producer");
         let keep = |network: Network| async move {
             let orders = network.streams().producer::<Order>();
-            // Less than what a lost link may miss: another state is sent then.
+            // The history is shorter than the gap that a link failure can cause, which forces a new
+            // snapshot.
             let orders = orders.with_history(History::last(50)).with_fold::<Book>();
             send_orders(&network, &orders.with_buffer_size(16).build()?).await
         };
@@ -386,9 +389,9 @@ fn a_view_has_the_state_of_a_producer_whatever_happens_on_the_way() {
             let mut books = network.streams().view::<Order, Book>().build()?;
             loop {
                 if books.changed().await.is_err() {
-                    return Err("the node has ended".into());
+                    return Err("the node has stopped".into());
                 }
-                let book = books.get(&producer).ok_or("nobody else has changed")?;
+                let book = books.get(&producer).ok_or("the view has no state for the producer")?;
                 assert_eq!(book.sum, book.orders * book.orders.saturating_sub(1) / 2);
                 assert_eq!(book.orders, book.texts.len() as u64);
                 if book.orders == LEN {

@@ -1,8 +1,9 @@
-//! The `Sink` of a producer, in a cluster where it could go wrong: without consumers, with dead ones, at the end.
+//! Tests the `Sink` implementation of a producer with no consumers, with dead consumers, and on
+//! close.
 
 #![expect(
     clippy::disallowed_methods,
-    reason = "applications spawn and keep time by tokio, as in production"
+    reason = "applications use tokio's tasks and clock, as in production"
 )]
 
 use std::sync::Arc;
@@ -29,11 +30,11 @@ fn a_sink_waits_when_its_last_consumer_has_died() {
                     .disconnect_lagging(false)
                     .build()
                     .map_err(|error| error.to_string())?;
-                // A task of its own, which does not wait for the node's.
+                // Use a separate task, which does not wait for the node's tasks.
                 tokio::spawn(async move {
                     while let Ok(()) = producer.feed(Raw::from(vec![0; 4_096])).await {
                         let sent = sent.fetch_add(1, Ordering::Relaxed);
-                        assert!(sent < 100_000, "sends to nobody for ever");
+                        assert!(sent < 100_000, "the sink accepts messages without any consumer");
                     }
                 });
                 std::future::pending().await
@@ -53,7 +54,7 @@ fn a_sink_waits_when_its_last_consumer_has_died() {
             control.sleep(Duration::from_secs(40)).await;
         })
         .run()
-        .expect("the simulation goes on");
+        .expect("the simulation should succeed");
     assert!(sent.load(Ordering::Relaxed) > 100);
 }
 
@@ -99,7 +100,7 @@ fn closing_the_last_handle_ends_the_producer_and_does_not_wait_for_ever() {
                     .build()
                     .map_err(|error| error.to_string())?;
                 let mut other = producer.clone();
-                // Until the consumer, which takes nothing, has filled all that is in between.
+                // Send until all buffers between the producer and the idle consumer are full.
                 let full =
                     async { while let Ok(()) = producer.feed(Raw::from(vec![0; 16_384])).await {} };
                 let full = tokio::time::timeout(Duration::from_secs(10), full).await;
@@ -121,7 +122,7 @@ fn closing_the_last_handle_ends_the_producer_and_does_not_wait_for_ever() {
                     .with_buffer_size(1)
                     .build()?;
                 let mut events = consumer.events();
-                // It takes nothing until it is too late.
+                // Do not receive until the producer has dropped the subscription.
                 tokio::time::sleep(Duration::from_secs(35)).await;
                 loop {
                     smalti_core::select! {
@@ -138,7 +139,7 @@ fn closing_the_last_handle_ends_the_producer_and_does_not_wait_for_ever() {
         })
         .script(|control| async move { control.sleep(Duration::from_secs(40)).await })
         .run()
-        .expect("the simulation goes on");
-    assert!(closed.load(Ordering::Relaxed), "closing has completed");
-    assert!(seen.load(Ordering::Relaxed), "the consumer has been told");
+        .expect("the simulation should succeed");
+    assert!(closed.load(Ordering::Relaxed), "`close` should complete");
+    assert!(seen.load(Ordering::Relaxed), "the consumer should be notified");
 }

@@ -1,8 +1,8 @@
-//! A consumer that goes over from one producer to a better one.
+//! Tests a consumer that switches to a preferred producer.
 
 #![expect(
     clippy::disallowed_methods,
-    reason = "applications keep time by tokio, as in production"
+    reason = "applications use tokio's clock, as in production"
 )]
 
 use std::collections::BTreeMap;
@@ -17,7 +17,8 @@ use smalti_sim::{AppResult, Simulation};
 const STREAM: &str = "numbers";
 const BETTER: &str = "better";
 
-/// Sends a message every ten milliseconds while anybody takes it, and becomes better after a while, if ever.
+/// Sends a message every 10 ms while there is a subscriber. Adds the preferred tag after
+/// `better_after`, if set.
 async fn produce(network: Network, better_after: Option<Duration>) -> AppResult {
     let mut producer = network
         .streams()
@@ -29,7 +30,7 @@ async fn produce(network: Network, better_after: Option<Duration>) -> AppResult 
     if let Some(after) = better_after {
         tokio::spawn(async move {
             tokio::time::sleep(after).await;
-            // Fails only where the node has ended.
+            // This fails only if the node has stopped.
             let _ = discovery.add_tags(Tag::from(BETTER));
         });
     }
@@ -50,22 +51,23 @@ fn nothing_is_lost_when_a_consumer_goes_over_to_a_better_producer() {
         })
         .host("consumer", move |network| async move {
             let builder = network.streams().consumer::<Raw>().with_stream_id(STREAM);
-            // The first until the second has the tag, which counts for more.
+            // Choose the first producer until the second has the tag, which takes precedence.
             let mut consumer = builder
                 .with_max_producers(1)
                 .prefer_tags(Tag::from(BETTER))
                 .prefer_by(move |entry| u64::from(*entry.id() != first))
                 .build()?;
             let mut events = consumer.events();
-            // Of each producer: the message that is due, and how many have come.
+            // For each producer, the next expected sequence number and the number of messages
+            // received.
             let mut due: BTreeMap<PeerId, (u64, u64)> = BTreeMap::new();
             let mut left = false;
             let mut overlap = 0;
             while !left || due.get(&second).is_none_or(|(_, count)| *count < 100) {
                 smalti_core::select! {
-                    event = events.recv() => match event.ok_or("the node has ended")?? {
+                    event = events.recv() => match event.ok_or("the node has stopped")?? {
                         ConsumerEvent::Lagged { messages, .. } => {
-                            return Err(format!("{messages} are missing").into());
+                            return Err(format!("{messages} messages are missing").into());
                         }
                         ConsumerEvent::Unsubscribed { peer, code } => {
                             assert_eq!((peer, code), (first, None));
@@ -74,7 +76,7 @@ fn nothing_is_lost_when_a_consumer_goes_over_to_a_better_producer() {
                         _ => {}
                     },
                     message = consumer.recv_with_meta() => {
-                        let (_, meta) = message.ok_or("the node has ended")?;
+                        let (_, meta) = message.ok_or("the node has stopped")?;
                         let (next, count) = due
                             .entry(meta.producer)
                             .or_insert((meta.sequence, 0));
@@ -87,10 +89,10 @@ fn nothing_is_lost_when_a_consumer_goes_over_to_a_better_producer() {
                 }
             }
             assert!(due[&first].1 > 1_000, "{due:?}");
-            assert!(overlap > 0, "there was a time with neither");
+            assert!(overlap > 0, "the two subscriptions should overlap");
             assert_eq!(consumer.producers(), [second]);
             Ok(())
         })
         .run()
-        .expect("the consumer goes over");
+        .expect("the consumer should switch producers");
 }

@@ -1,8 +1,8 @@
-//! Producers and consumers whose types are not the same.
+//! Tests producers and consumers with different versions of the message type.
 
 #![expect(
     clippy::disallowed_methods,
-    reason = "applications keep time by tokio, as in production"
+    reason = "applications use tokio's clock, as in production"
 )]
 
 use std::time::Duration;
@@ -61,7 +61,7 @@ mod foreign {
     }
 }
 
-/// What the new program sends: two orders that the old one knows, and one between them that it does not.
+/// Returns the orders that the new version sends. The old version cannot decode the second one.
 fn orders() -> [new::Order; 3] {
     [new::Side::Buy, new::Side::Cross, new::Side::Sell].map(|side| new::Order {
         side,
@@ -81,7 +81,7 @@ fn a_stream_is_served_across_versions_of_its_type() {
                 producer.send(order).await?;
             }
             let mut consumer = network.streams().consume::<new::Order>();
-            let order = consumer.recv().await.ok_or("the end")?;
+            let order = consumer.recv().await.ok_or("the stream has ended")?;
             let expected = new::Order {
                 side: new::Side::Sell,
                 flags: 0,
@@ -89,7 +89,7 @@ fn a_stream_is_served_across_versions_of_its_type() {
                 note: None,
             };
             assert_eq!(order, expected);
-            // Both sides are told what cannot be read.
+            // Both sides are notified of the schema difference.
             loop {
                 if let Some(ProducerEvent::SchemaDiffers { difference, .. }) =
                     events.recv().await.transpose()?
@@ -105,12 +105,12 @@ fn a_stream_is_served_across_versions_of_its_type() {
             let mut consumer = network.streams().consume::<old::Order>();
             let mut events = consumer.events();
             for side in [old::Side::Buy, old::Side::Sell] {
-                let order = consumer.recv().await.ok_or("the end")?;
+                let order = consumer.recv().await.ok_or("the stream has ended")?;
                 assert_eq!(order, old::Order { id: 5, side });
             }
             let (mut differences, mut missing) = (Vec::new(), 0);
             while missing == 0 {
-                match events.recv().await.ok_or("the end")?? {
+                match events.recv().await.ok_or("the stream has ended")?? {
                     ConsumerEvent::SchemaDiffers { difference, .. } => {
                         differences.push(difference.to_string());
                     }
@@ -152,7 +152,7 @@ fn a_producer_does_not_wait_for_who_cannot_read_it_and_says_why() {
             let SendError::IncompatibleSchema { difference, .. } =
                 producer.send(order.clone()).await.unwrap_err()
             else {
-                return Err("another error".into());
+                return Err("expected an incompatible schema".into());
             };
             assert_eq!(difference.to_string(), says);
             let error = producer.try_send(order.clone()).unwrap_err();
@@ -166,7 +166,7 @@ fn a_producer_does_not_wait_for_who_cannot_read_it_and_says_why() {
             Ok(())
         })
         .run()
-        .expect("the producer is told at once");
+        .expect("the producer should fail immediately");
 }
 
 #[test]
@@ -177,7 +177,7 @@ fn a_producer_goes_on_once_somebody_can_read_it() {
             tokio::time::sleep(Duration::from_secs(20)).await;
             drop(consumer);
             let mut consumer = network.streams().consume::<old::Order>();
-            let order = consumer.recv().await.ok_or("the end")?;
+            let order = consumer.recv().await.ok_or("the stream has ended")?;
             assert_eq!(order.id, 2);
             Ok(())
         })
@@ -189,7 +189,7 @@ fn a_producer_goes_on_once_somebody_can_read_it() {
                 side: side.clone(),
             };
             assert!(producer.send(order(1)).await.is_err());
-            // From when the consumer has gone, sending waits again.
+            // Once the incompatible consumer has left, `send` waits for a subscriber again.
             while producer.send(order(2)).await.is_err() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
@@ -221,7 +221,7 @@ fn a_history_is_read_whatever_the_types_that_have_written_it() {
         let orders = network.streams().consumer::<new::Order>();
         let mut some = orders.start(Start::Oldest).with_criteria(wanted).build()?;
         for id in 0..2 * EACH {
-            let order = all.recv().await.ok_or("the end")?;
+            let order = all.recv().await.ok_or("the stream has ended")?;
             let (side, flags) = match id < EACH {
                 true => (new::Side::Sell, 0),
                 false => (new::Side::Buy, 1),
@@ -232,7 +232,7 @@ fn a_history_is_read_whatever_the_types_that_have_written_it() {
             );
         }
         for id in [3, 8] {
-            assert_eq!(some.recv().await.ok_or("the end")?.id, id);
+            assert_eq!(some.recv().await.ok_or("the stream has ended")?.id, id);
         }
         Ok(())
     };
@@ -248,7 +248,7 @@ fn a_history_is_read_whatever_the_types_that_have_written_it() {
                 }
                 producer.synced().await?;
                 drop(producer);
-                // As after a start with another program.
+                // Simulate a restart with a new version of the application.
                 let producer = network.streams().producer::<new::Order>();
                 let producer = producer.with_history(history()).build()?;
                 for id in EACH..2 * EACH {

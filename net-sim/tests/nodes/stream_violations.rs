@@ -1,8 +1,8 @@
-//! A producer of which some messages cannot be decoded.
+//! Tests a stream that contains a message that cannot be decoded.
 
 #![expect(
     clippy::disallowed_methods,
-    reason = "applications keep time by tokio, as in production"
+    reason = "applications use tokio's clock, as in production"
 )]
 
 use std::time::Duration;
@@ -18,7 +18,7 @@ use smalti_sim::Simulation;
 const BAD: u64 = 5;
 const LAST: u64 = 199;
 
-/// A number, and enough behind it for several segments.
+/// A number that is encoded with enough padding for the stream to span several segments.
 struct Number(u64);
 
 impl Datum for Number {
@@ -64,7 +64,7 @@ fn a_message_that_cannot_be_decoded_is_passed_over_and_announced() {
             let mut events = consumer.events();
             let mut received = Vec::new();
             while received.last() != Some(&LAST) {
-                let (Number(number), meta) = consumer.recv_with_meta().await.ok_or("the end")?;
+                let (Number(number), meta) = consumer.recv_with_meta().await.ok_or("the stream has ended")?;
                 assert_eq!(meta.sequence, number);
                 received.push(number);
             }
@@ -82,5 +82,5 @@ fn a_message_that_cannot_be_decoded_is_passed_over_and_announced() {
             Ok(())
         })
         .run()
-        .expect("all others arrive, and the hole is announced");
+        .expect("all other messages should arrive, and the gap should be reported");
 }

@@ -1,8 +1,8 @@
-//! Streams between simulated nodes, under faults.
+//! Tests streams between simulated nodes under faults.
 
 #![expect(
     clippy::disallowed_methods,
-    reason = "applications keep time by tokio, as in production"
+    reason = "applications use tokio's clock, as in production"
 )]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +21,7 @@ fn stream() -> StreamId {
     StreamId::from("numbers")
 }
 
-/// Sends numbers, in bursts, and the last number again and again.
+/// Sends numbers in bursts, and then repeats the last number forever.
 async fn produce(network: Network) -> AppResult {
     let producer = network
         .streams()
@@ -32,7 +32,7 @@ async fn produce(network: Network) -> AppResult {
     let mut pause = tokio::time::interval(Duration::from_millis(50));
     for number in 0u64.. {
         let number = number.min(LAST);
-        // The number, and then some, so that flow control has something to do.
+        // Pad the number to exercise flow control.
         let mut message = number.to_le_bytes().to_vec();
         message.resize(8 + (number as usize * 37) % 5_000, number as u8);
         while let Err(error) = producer.try_send(Raw::from(message.clone())) {
@@ -48,7 +48,7 @@ async fn produce(network: Network) -> AppResult {
     Ok(())
 }
 
-/// Takes messages until each of `producers` has sent its last, and checks each on the way.
+/// Receives and checks messages until the last number has arrived from each of `producers`.
 async fn consume(network: Network, producers: Vec<PeerId>) -> AppResult {
     let mut consumer = network
         .streams()
@@ -65,10 +65,10 @@ async fn consume(network: Network, producers: Vec<PeerId>) -> AppResult {
         let (message, meta) = consumer
             .recv_with_meta()
             .await
-            .ok_or("the node has ended")?;
+            .ok_or("the node has stopped")?;
         let number = u64::from_le_bytes(message[..8].try_into()?);
         if message[8..].iter().any(|byte| *byte != number as u8) {
-            return Err(format!("message {number} is not what was sent").into());
+            return Err(format!("message {number} is corrupted").into());
         }
         match due.get(&meta.producer) {
             Some(&next) if meta.sequence < next => {
@@ -82,7 +82,7 @@ async fn consume(network: Network, producers: Vec<PeerId>) -> AppResult {
             done.insert(meta.producer);
         }
     }
-    // Every hole in the sequences was announced, with its exact size.
+    // Every gap in the sequence numbers must have been reported.
     while let Ok(Some(Ok(event))) = tokio::time::timeout(Duration::ZERO, events.recv()).await {
         if let ConsumerEvent::Lagged { peer, messages } = event {
             *announced.entry(peer).or_default() += messages;
@@ -92,7 +92,8 @@ async fn consume(network: Network, producers: Vec<PeerId>) -> AppResult {
         let announced = announced.get(&producer).copied().unwrap_or(0);
         if announced < missing {
             return Err(
-                format!("{missing} are missing of {producer:?}, {announced} announced").into(),
+                format!("{missing} messages of {producer:?} are missing, but only {announced} were \
+                     reported").into(),
             );
         }
     }
@@ -114,7 +115,7 @@ fn without_faults_all_is_delivered_and_runs_repeat() {
     simulation(1).run_twice().expect("all is delivered");
 }
 
-/// `SEEDS=0..1000` runs others than the usual few.
+/// Returns the seeds to run. Set `SEEDS=0..1000`, for example, to override the default.
 fn seeds() -> std::ops::Range<u64> {
     let given = std::env::var("SEEDS").ok();
     let given = given.as_deref().and_then(|seeds| seeds.split_once(".."));
@@ -139,7 +140,7 @@ fn under_faults_order_is_kept_and_every_gap_is_announced() {
 
 #[test]
 fn who_takes_slowly_is_not_dropped_for_it() {
-    // What the producer hands over at once takes seconds on the way.
+    // Limit the bandwidth, so that one batch from the producer takes seconds to transmit.
     let mut plan = FaultPlan::default();
     plan.links.bandwidth = Some(100_000);
     let simulation = Simulation::new(1)
@@ -147,7 +148,7 @@ fn who_takes_slowly_is_not_dropped_for_it() {
         .duration(Duration::from_secs(60));
     simulation
         .service("producer", |network| async move {
-            // Full all the time.
+            // The buffer is small enough to stay full.
             let producer = network.streams().producer::<Raw>().with_buffer_size(32);
             let mut producer = producer.build()?;
             producer.when().subscribed().await?;
@@ -166,7 +167,7 @@ fn who_takes_slowly_is_not_dropped_for_it() {
                 let (_, meta) = consumer
                     .recv_with_meta()
                     .await
-                    .ok_or("the node has ended")?;
+                    .ok_or("the node has stopped")?;
                 assert_eq!(meta.sequence, sequence, "a message is missing");
             }
             Ok(())

@@ -1,4 +1,4 @@
-//! Synchronisation that is asked for.
+//! Tests explicitly requested catalog synchronisation.
 
 use smalti_base::id::PeerId;
 use smalti_core::discovery::{Error, PeerAddr, RequestError, SyncFailure};
@@ -12,7 +12,7 @@ fn a_synchronisation_with_a_peer_that_is_not_there_fails_and_says_why() {
             let peer = PeerAddr::new(nobody, [([192, 168, 200, 200], 1).into()]);
             let error = network.discovery().sync_with(peer).await.err();
             let Some(Error::Refused(RequestError::SyncFailed { peer, failure })) = error else {
-                return Err(format!("it ended with {error:?}").into());
+                return Err(format!("unexpected result: {error:?}").into());
             };
             assert_eq!(peer, nobody);
             assert!(

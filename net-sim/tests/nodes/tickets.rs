@@ -1,4 +1,4 @@
-//! Which nodes get in by a ticket, to streams and collections, and what happens when it expires.
+//! Tests ticket-based access to streams and collections, including ticket expiry.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ impl TicketValidator for Passes {
     }
 }
 
-/// A pass for the node that is good for so long.
+/// Creates a ticket for `peer` that is valid for the duration `life`.
 pub(crate) fn pass(network: &Network, peer: PeerId, life: Duration) -> Ticket {
     let until = network.clock().wall() + life;
     let mut data = peer.as_bytes().to_vec();
@@ -71,7 +71,7 @@ fn a_stream_is_for_those_whose_ticket_is_their_own() {
                 let own = pass(&network, network.local().id(), life);
                 network.discovery().add_ticket(own)?;
                 let mut consumer = network.streams().consume::<u64>();
-                consumer.recv().await.ok_or("the node has ended")?;
+                consumer.recv().await.ok_or("the node has stopped")?;
                 Ok(())
             })
             .host("thief", move |network| async move {
@@ -81,14 +81,14 @@ fn a_stream_is_for_those_whose_ticket_is_their_own() {
                     events.recv().await.transpose()?,
                     Some(ConsumerEvent::Refused { .. })
                 ) {}
-                // The ticket of another, as it could have been copied.
+                // Present a copy of another node's ticket.
                 let stolen = pass(&network, guest, Duration::from_secs(9_999));
                 network.discovery().add_ticket(stolen)?;
                 network.clock().sleep(Duration::from_secs(20)).await;
-                assert!(consumer.try_recv().is_err(), "a copied ticket lets in");
+                assert!(consumer.try_recv().is_err(), "a copied ticket was accepted");
                 let own = pass(&network, network.local().id(), Duration::from_secs(9_999));
                 network.discovery().add_ticket(own)?;
-                consumer.recv().await.ok_or("the node has ended")?;
+                consumer.recv().await.ok_or("the node has stopped")?;
                 Ok(())
             })
     });
@@ -111,10 +111,10 @@ fn a_ticket_that_is_renewed_disconnects_nobody_and_one_that_expires_does() {
                 renewed.await?;
                 let mut consumer = network.streams().consume::<u64>();
                 let mut events = consumer.events();
-                let first = consumer.recv().await.ok_or("the node has ended")?;
-                // Five lives later nothing is missing.
+                let first = consumer.recv().await.ok_or("the node has stopped")?;
+                // No message is lost during five ticket lifetimes.
                 for expected in first + 1..first + 1_000 {
-                    let number = consumer.recv().await.ok_or("the node has ended")?;
+                    let number = consumer.recv().await.ok_or("the node has stopped")?;
                     assert_eq!(number, expected);
                 }
                 let subscribed = events.recv().await.transpose()?;
@@ -132,7 +132,8 @@ fn a_ticket_that_is_renewed_disconnects_nobody_and_one_that_expires_does() {
     });
 }
 
-/// A member that asks for no tickets, as by mistake, is connected to both: what it passes on of a node without one must not let that in.
+/// A misconfigured member that requires no tickets is connected to both sides. The information that
+/// it forwards about a node without a ticket must not admit that node.
 #[test]
 fn a_member_without_a_ticket_is_not_brought_in_by_another() {
     check(10, |seed| {
@@ -143,14 +144,14 @@ fn a_member_without_a_ticket_is_not_brought_in_by_another() {
             let said = open(&network).await?;
             said.insert(local.short(), 1).await?;
             network.clock().sleep(Duration::from_secs(60)).await;
-            assert!(!said.view().contains_key("late"), "it is let in");
+            assert!(!said.view().contains_key("late"), "the node without a ticket was admitted");
             Ok(())
         };
         Simulation::new(seed)
             .host("a", strict)
             .host("b", strict)
             .host("c", strict)
-            // It only reads, so that it never leads.
+            // This node only reads, so it never becomes the leader.
             .service("lax", |network| async move {
                 let own = pass(&network, network.local().id(), Duration::from_secs(9_999));
                 network.discovery().add_ticket(own)?;
@@ -160,11 +161,12 @@ fn a_member_without_a_ticket_is_not_brought_in_by_another() {
                 Ok(())
             })
             .host("late", |network| async move {
-                // Else it may create the collection, and the others wait for it.
+                // Start late. Otherwise this node might create the collection, and the others would
+                // wait for it.
                 network.clock().sleep(Duration::from_secs(10)).await;
                 let said = Map::<String, u32>::writer(&network, SAID).await?;
                 let inserted = said.insert("late".to_owned(), 1).await;
-                assert!(inserted.is_err(), "it is let in");
+                assert!(inserted.is_err(), "the node without a ticket was admitted");
                 Ok(())
             })
     });
@@ -180,7 +182,8 @@ async fn open(network: &Network) -> Result<Said, smalti_core::collections::OpenE
         .await
 }
 
-/// The clocks of the members differ, so that for some the tickets of others expire before they are renewed, and for some they do not.
+/// The members' clocks are skewed, so only some of them see the tickets of the others expire before
+/// renewal.
 #[test]
 fn a_collection_is_kept_by_those_that_have_tickets() {
     check(10, |seed| {
@@ -211,7 +214,7 @@ fn a_collection_is_kept_by_those_that_have_tickets() {
         simulation.host("late", |network| async move {
             let said = open(&network).await?;
             network.clock().sleep(Duration::from_secs(60)).await;
-            assert!(said.view().is_empty(), "the collection is open to all");
+            assert!(said.view().is_empty(), "a node without a ticket can read the collection");
             let own = pass(&network, network.local().id(), Duration::from_secs(9_999));
             network.discovery().add_ticket(own)?;
             said.insert("late".to_owned(), 1).await?;

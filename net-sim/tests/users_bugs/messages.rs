@@ -1,4 +1,4 @@
-//! Bugs of applications that send each other messages.
+//! Bugs in applications that use streams.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,7 +23,7 @@ struct Payment(u32);
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Receipt(u32);
 
-/// Sends a payment again where no receipt comes in time.
+/// Retries a payment if no receipt arrives in time.
 async fn pays(network: Network) -> AppResult {
     let mut payments = network.streams().producer::<Payment>().build()?;
     let mut receipts = network.streams().consumer::<Receipt>().build()?;
@@ -39,7 +39,7 @@ async fn pays(network: Network) -> AppResult {
     Ok(())
 }
 
-/// Books what comes in, as often as it comes.
+/// Books every payment that arrives, without deduplication.
 async fn books(network: Network) -> AppResult {
     let mut payments = network.streams().consumer::<Payment>().build()?;
     let mut receipts = network.streams().producer::<Receipt>().build()?;
@@ -61,7 +61,7 @@ fn a_payment_that_is_sent_again() {
     });
 }
 
-/// Waits for an answer, however long it takes.
+/// Waits for each receipt without a timeout.
 async fn asks(network: Network) -> AppResult {
     let mut payments = network.streams().producer::<Payment>().build()?;
     let mut receipts = network.streams().consumer::<Receipt>().build()?;
@@ -77,7 +77,7 @@ async fn asks(network: Network) -> AppResult {
 
 #[test]
 fn a_missing_timeout() {
-    finds("these had not ended: payer", |seed| {
+    finds("while waiting for: payer", |seed| {
         Simulation::new(seed)
             .host("payer", asks)
             .service("bank", books)
@@ -85,7 +85,7 @@ fn a_missing_timeout() {
     });
 }
 
-/// Takes a message that was sent for one that has arrived.
+/// Assumes that every sent message is delivered.
 async fn tells(network: Network) -> AppResult {
     let mut payments = network.streams().producer::<Payment>().build()?;
     for payment in 0..15 {
@@ -107,7 +107,7 @@ async fn closes(network: Network) -> AppResult {
 
 #[test]
 fn a_message_that_is_taken_for_delivered() {
-    finds("these had not ended: bank", |seed| {
+    finds("while waiting for: bank", |seed| {
         Simulation::new(seed)
             .host("payer", tells)
             .host("bank", closes)
@@ -115,7 +115,7 @@ fn a_message_that_is_taken_for_delivered() {
     });
 }
 
-/// Writes down what is sold, and then says so to those who have a copy of their own.
+/// Records each sale in a map, and then notifies the other replicas through a stream.
 async fn sells(network: Network) -> AppResult {
     let stock = Map::<u32, bool>::builder(&network, ID)
         .online_writer()
@@ -131,7 +131,7 @@ async fn sells(network: Network) -> AppResult {
     Ok(())
 }
 
-/// Looks into its own copy, which may be older than what it was told.
+/// Reads the local replica, which may lag behind the notification.
 async fn delivers(network: Network) -> AppResult {
     let stock = Map::<u32, bool>::builder(&network, ID)
         .online_writer()

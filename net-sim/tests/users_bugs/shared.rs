@@ -1,4 +1,4 @@
-//! Bugs of applications that share collections.
+//! Bugs in applications that share collections.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ const ID: StoreId = unique_id!("what they share");
 const PAUSE: Duration = Duration::from_millis(200);
 const HOSTS: [&str; 3] = ["ann", "bob", "eve"];
 
-/// Three hosts with the same application.
+/// Creates three hosts that run the same application.
 fn three<F: Future<Output = AppResult> + 'static>(
     seed: u64,
     application: fn(Network, &'static str) -> F,
@@ -25,7 +25,7 @@ fn three<F: Future<Output = AppResult> + 'static>(
     })
 }
 
-/// Reads a balance, adds to it, and writes it back, while others do so too.
+/// Increments a shared balance with a non-atomic read-modify-write.
 async fn pays_in(network: Network, name: &str) -> AppResult {
     let accounts = Map::<String, u64>::builder(&network, ID)
         .online_writer()
@@ -57,12 +57,12 @@ fn a_lost_update() {
     finds("coins are lost", |seed| three(seed, pays_in));
 }
 
-/// Takes money from one account and then gives it to the other, as two writes.
+/// Transfers money with two separate writes instead of one batch.
 async fn transfers(network: Network) -> AppResult {
     let accounts = Map::<u32, i64>::builder(&network, ID)
         .online_writer()
         .await?;
-    // After a crash it goes on with what others have kept.
+    // After a crash, the host continues with the state that the other members have retained.
     for transfer in 0..8 {
         if operation_enabled(format_args!("transfer {transfer}")) {
             let [from, to] = [0, 1].map(|account| accounts.get(&account).unwrap_or(100));
@@ -102,7 +102,7 @@ fn a_transfer_in_two_steps() {
     });
 }
 
-/// Counts its orders in memory, so that a restart begins with the first number again.
+/// Keeps its order counter in memory, so a restart reuses the numbers.
 async fn numbers_orders(network: Network, name: &'static str) -> AppResult {
     let orders = Map::<(String, u64), bool>::builder(&network, ID)
         .online_writer()
@@ -135,7 +135,7 @@ fn numbers_that_are_only_in_memory() {
     });
 }
 
-/// Looks whether somebody has a job, and then takes it.
+/// Claims each job with a non-atomic check and insert.
 async fn works(network: Network, name: &'static str) -> AppResult {
     let jobs = Map::<u32, String>::builder(&network, ID)
         .online_writer()
@@ -158,7 +158,7 @@ fn a_job_that_two_take() {
     finds("two do the same job", |seed| three(seed, works));
 }
 
-/// Takes jobs from the queue, and has them in its own hands alone until they are done.
+/// Pops each job before processing it, so the job exists only on this worker until it is done.
 async fn takes_jobs(network: Network) -> AppResult {
     let queue = SharedVec::<u32>::builder(&network, ID)
         .online_writer()
@@ -185,7 +185,7 @@ async fn gives_jobs(network: Network) -> AppResult {
     let mut given = 0;
     for job in 0..8 {
         if operation_enabled(format_args!("give job {job}")) {
-            // Where nobody knows whether it was, it may be.
+            // Count only acknowledged jobs, because a failed push may or may not have taken effect.
             given += usize::from(queue.push_back(job).await.is_ok());
         }
         sleep(PAUSE).await;
@@ -217,7 +217,7 @@ fn a_job_that_is_lost_with_its_worker() {
     });
 }
 
-/// Locks the others out while it works, also where it crashes meanwhile.
+/// Uses a map entry as a lock with no TTL, so a crash leaves the lock held.
 async fn locks(network: Network, name: &'static str) -> AppResult {
     let locks = Map::<u32, String>::builder(&network, ID)
         .online_writer()
@@ -233,9 +233,9 @@ async fn locks(network: Network, name: &'static str) -> AppResult {
         }
         sleep(PAUSE).await;
     }
-    // None leaves before all are done.
+    // No host leaves until all are done.
     let place = HOSTS.iter().position(|host| *host == name);
-    let place = place.ok_or("it is one of the three")?;
+    let place = place.ok_or("unknown host name")?;
     locks.insert(1 + place as u32, name.to_owned()).await?;
     while locks.keys().filter(|key| *key > 0).count() < HOSTS.len() {
         locks.when().updated().await?;
@@ -246,7 +246,7 @@ async fn locks(network: Network, name: &'static str) -> AppResult {
 
 #[test]
 fn a_lock_that_outlives_its_holder() {
-    finds("these had not ended", |seed| {
+    finds("while waiting for", |seed| {
         three(seed, locks).faults(crashes(2))
     });
 }

@@ -1,4 +1,4 @@
-//! The catalogs of all hosts, seen from outside.
+//! Observes and checks the catalogs of all hosts.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -16,36 +16,36 @@ use tokio::sync::Notify;
 use super::{Findings, name};
 
 pub(super) const LEARNT_LATE: &str = "a departure was missed and learnt later";
-pub(super) const GIVEN_UP: &str = "a live peer was given up";
-pub(super) const BACK: &str = "a peer came back after it was given up";
+pub(super) const GIVEN_UP: &str = "a live peer was purged";
+pub(super) const BACK: &str = "a purged peer was rediscovered";
 
-/// How long a departure takes to reach everybody where nothing hinders it.
+/// The time in which a departure reaches every node if there are no faults.
 const DEPARTURE_SPREADS_WITHIN: Duration = Duration::from_secs(5);
 
-/// How far the clocks of hosts are off, at most.
+/// The maximum clock skew between hosts.
 const CLOCKS_DIFFER_BY: Duration = Duration::from_secs(4);
 
-/// The catalogs of all hosts that are up. A clone is the same.
+/// The catalogs of all running hosts. Clones share their state.
 #[derive(Clone)]
 pub(super) struct Catalogs(Rc<RefCell<State>>);
 
 struct State {
     purge_after: Duration,
     hosts: Vec<Host>,
-    /// The runs that have left, and when that was noticed.
+    /// The incarnations that have left, with the time at which the departure was observed.
     left: BTreeMap<Incarnation, Duration>,
-    /// For each run of a node, what it has shown of each peer.
+    /// The last observed entry of each peer in the catalog of each incarnation.
     shown: BTreeMap<(Incarnation, PeerId), Shown>,
 }
 
-/// A host in its present life.
+/// The state of a host since its last boot.
 #[derive(Default)]
 struct Host {
-    /// `None` where its node is not there: it is down, has left, or has not got so far.
+    /// `None` if the node is down, has left, or is still starting.
     node: Option<Node>,
-    /// Whether it was told to leave.
+    /// Whether the host has been instructed to leave.
     leaving: bool,
-    /// Its run that has left, until that is noticed.
+    /// The incarnation that has left, until the checker records its departure.
     has_left: Option<Incarnation>,
 }
 
@@ -54,7 +54,7 @@ struct Node {
     leave: Rc<Notify>,
 }
 
-/// Takes the node off the list when the application ends, be it by a crash.
+/// Unregisters the node when the application ends, including by a crash.
 struct Listed {
     catalogs: Catalogs,
     host: usize,
@@ -68,23 +68,23 @@ impl Drop for Listed {
 
 struct Shown {
     incarnation: Incarnation,
-    /// When the entry was made, by the peer's clock.
+    /// The creation time of the entry, according to the peer's clock.
     made: WallTime,
     gone: Gone,
 }
 
-/// Whether a peer is not shown any more.
+/// Whether and why a peer was removed from a catalog.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Gone {
     No,
-    /// It was given up, or may have been: it was not heard of for long.
+    /// The peer may have been purged, because its entry was old.
     GivenUp,
-    /// It was heard of so lately that only its departure can have taken it away.
+    /// The entry was so recent that only a departure can have removed it.
     Departed,
 }
 
 impl Catalogs {
-    /// Of so many hosts, which give a peer up that they have not heard of for `purge_after`.
+    /// Creates a checker for `hosts` hosts that purge unresponsive peers after `purge_after`.
     pub(super) fn new(hosts: usize, purge_after: Duration) -> Self {
         Self(Rc::new(RefCell::new(State {
             purge_after,
@@ -94,7 +94,7 @@ impl Catalogs {
         })))
     }
 
-    /// Adds all hosts, configured alike.
+    /// Adds all hosts with the same configuration.
     pub(super) fn add_hosts(&self, mut simulation: Simulation, config: &Config) -> Simulation {
         let hosts = self.0.borrow().hosts.len();
         for host in 0..hosts {
@@ -108,7 +108,7 @@ impl Catalogs {
         simulation
     }
 
-    /// The application of `host`: it leaves when it is told to.
+    /// Runs the application of `host`, which waits for an instruction to leave.
     pub(super) async fn stay(self, host: usize, network: Network) -> AppResult {
         let leave = Rc::new(Notify::new());
         let node = Node {
@@ -132,7 +132,7 @@ impl Catalogs {
         Ok(())
     }
 
-    /// Lets `host` leave, if it is there. Gives whether it was.
+    /// Instructs `host` to leave. Returns `false` if its node is not running.
     pub(super) fn leave(&self, host: usize) -> bool {
         let host = &mut self.0.borrow_mut().hosts[host];
         let Some(node) = &host.node else {
@@ -143,7 +143,7 @@ impl Catalogs {
         true
     }
 
-    /// The catalogs of the hosts that take part.
+    /// Returns the catalogs of the live hosts.
     fn live(&self) -> Vec<(usize, Catalog)> {
         let state = self.0.borrow();
         let numbered = state.hosts.iter().enumerate();
@@ -152,14 +152,13 @@ impl Catalogs {
             .collect()
     }
 
-    /// Why not all hosts are either down, or have left, or have a node that stays; `Ok` where it is
-    /// so.
+    /// Checks that no host is in the middle of starting or leaving.
     fn all_settled(&self, control: &Control) -> Result<(), String> {
         let state = self.0.borrow();
         for (number, host) in state.hosts.iter().enumerate() {
             let name = name(number);
             if host.leaving && host.node.is_some() {
-                return Err(format!("{name} has been told to leave and has not left"));
+                return Err(format!("{name} is still leaving"));
             }
             if control.is_up(&name) && !control.has_finished(&name) && host.node.is_none() {
                 return Err(format!("{name} has just started"));
@@ -168,13 +167,12 @@ impl Catalogs {
         Ok(())
     }
 
-    /// How many hosts take part.
+    /// Returns the number of live hosts.
     pub(super) fn live_count(&self) -> usize {
         self.live().len()
     }
 
-    /// Why not every catalog names the hosts that take part and no others, each by its present run;
-    /// `Ok` where it is so.
+    /// Checks that every catalog lists exactly the live hosts, each with its current incarnation.
     pub(super) fn agreement(&self, control: &Control) -> Result<(), String> {
         self.all_settled(control)?;
         let live = self.live();
@@ -194,7 +192,7 @@ impl Catalogs {
                 let surplus = known.iter().filter(|peer| !expected.contains(peer)).count();
                 let host = name(*host);
                 return Err(format!(
-                    "{host} lacks {lacks} of {} live hosts and has {surplus} that are gone",
+                    "{host} is missing {lacks} of {} live hosts and has {surplus} stale entries",
                     expected.len()
                 ));
             }
@@ -202,7 +200,7 @@ impl Catalogs {
         Ok(())
     }
 
-    /// Looks at all catalogs: nobody who has left may be in one again after it was gone from there.
+    /// Checks that no departed peer has reappeared in a catalog from which it was removed.
     pub(super) fn look(&self, control: &Control, findings: &Findings) -> Result<(), String> {
         let now = control.elapsed();
         let live = self.live();
@@ -234,7 +232,7 @@ impl Catalogs {
                 match before.filter(|before| before.incarnation == incarnation) {
                     Some(before) if before.gone == Gone::Departed => {
                         let (host, id) = (name(*host), entry.id());
-                        return Err(format!("{host} has {id} again, which it knew had left"));
+                        return Err(format!("{host} rediscovered {id} after receiving its departure"));
                     }
                     Some(before) if before.gone == Gone::GivenUp => findings.reach(BACK),
                     Some(_) | None => {}

@@ -1,5 +1,5 @@
-//! `discovery-churn`: hosts come, go, crash and lose each other; afterwards all is as if nothing
-//! had been.
+//! `discovery-churn`: hosts join, leave, crash and are partitioned, and their catalogs must then
+//! converge.
 
 use std::time::Duration;
 
@@ -17,17 +17,17 @@ pub struct Churn;
 
 const LEFT: &str = "a host left";
 const CAME_LATE: &str = "a host joined late";
-const CRASHED_FOR_GOOD: &str = "a host crashed for good";
+const CRASHED_FOR_GOOD: &str = "a host crashed permanently";
 
-/// How long things go wrong.
+/// The duration of the fault phase.
 const TROUBLE: Duration = Duration::from_secs(40);
-/// How long the hosts must agree afterwards.
+/// How long the catalogs must remain converged.
 const STAYS: Duration = Duration::from_secs(5);
-/// How long what went wrong before may still show.
+/// How long the effects of faults may persist after the fault phase.
 const CALMS_DOWN: Duration = Duration::from_secs(20);
-/// How often catalogs are looked at.
+/// The interval between checks of the catalogs.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// How long a host that has left goes on until its process ends.
+/// The delay between a host leaving and its process exiting.
 const LINGERS: Duration = Duration::from_secs(2);
 
 impl Scenario for Churn {
@@ -36,7 +36,7 @@ impl Scenario for Churn {
     }
 
     fn description(&self) -> &'static str {
-        "hosts join, leave, crash and are cut off; then all catalogs are the live hosts"
+        "hosts join, leave, crash and are partitioned; all catalogs converge to the live hosts"
     }
 
     fn nodes(&self) -> Nodes {
@@ -90,16 +90,17 @@ impl Scenario for Churn {
     }
 }
 
-/// What happens to a host besides faults. The first, through which the others join, is left alone.
+/// A host lifecycle event that is not part of the fault plan. Steps never affect the first host,
+/// which is the bootstrap node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    /// The host starts, if it is down.
+    /// The host starts if it is down.
     Start(usize),
-    /// The host is down, and nobody starts it again unless a step or a fault does.
+    /// The host crashes and stays down unless a step or a fault restarts it.
     Down(usize),
-    /// The host leaves in order.
+    /// The host leaves gracefully.
     Leave(usize),
-    /// The process of a host that has left ends.
+    /// The process of a host that has left exits.
     End(usize),
 }
 
@@ -123,7 +124,7 @@ fn draw_steps(rng: &mut ChaCha8Rng, hosts: usize) -> Vec<(Duration, Step)> {
             left.push((at, host));
         }
     }
-    // Some start again after they have left.
+    // Some hosts restart after leaving.
     for (at, host) in left {
         if chance(rng, 300_000) {
             let again = at + LINGERS + between(rng, Duration::ZERO, Duration::from_secs(20));
@@ -134,7 +135,7 @@ fn draw_steps(rng: &mut ChaCha8Rng, hosts: usize) -> Vec<(Duration, Step)> {
         let host = 1 + below(rng, hosts as u64 - 1) as usize;
         steps.push((some_time(rng), Step::Down(host)));
     }
-    // Stable, so that what was drawn first comes first.
+    // The sort is stable, so simultaneous steps stay in the order in which they were generated.
     steps.sort_by_key(|(at, _)| *at);
     steps
 }
@@ -158,7 +159,8 @@ async fn script(
     control.repair_all();
     let calm = control.elapsed();
     let limit = calm + agrees_within(config);
-    // Since when they agree: a node that was cut off may still be given up before it is heard of again.
+    // The time since which the catalogs have agreed. A node that was partitioned can still be
+    // purged before its next announcement arrives.
     let mut agreed = None;
     loop {
         catalogs.look(control, findings)?;
@@ -167,10 +169,10 @@ async fn script(
             (Ok(()), Some(since)) if now >= since + STAYS => break,
             (Ok(()), since) => agreed = since.or(Some(now)),
             (Err(cause), _) if now > limit => {
-                return Err(format!("{:?} after the last fault {cause}", limit - calm));
+                return Err(format!("{:?} after the last fault: {cause}", limit - calm));
             }
             (Err(cause), Some(since)) if since > calm + CALMS_DOWN => {
-                return Err(format!("they agreed, but not for long: {cause}"));
+                return Err(format!("the catalogs diverged after converging: {cause}"));
             }
             (Err(_), _) => agreed = None,
         }

@@ -1,4 +1,5 @@
-//! `clocks`: clocks are ahead and are set right; no catalog lacks anybody for longer than it takes to announce.
+//! `clocks`: clocks run ahead and are then corrected. No catalog may miss a node for longer than
+//! one announcement interval.
 
 use std::time::Duration;
 
@@ -21,42 +22,44 @@ const HOSTS: Nodes = Nodes {
 };
 
 const JUMPED: &str = "clocks jumped ahead while nodes were running";
-const RESTARTED: &str = "a node started again soon after clocks were set right";
-const PURGED: &str = "a node started again after it had been given up";
+const RESTARTED: &str = "a node restarted soon after clocks were corrected";
+const PURGED: &str = "a node restarted after being purged";
 
-/// How far clocks are ahead: a minute, an hour, a day.
+/// The possible clock offsets: a minute, an hour and a day.
 const AHEAD: [Duration; 3] = [
     Duration::from_secs(60),
     Duration::from_secs(60 * 60),
     Duration::from_secs(24 * 60 * 60),
 ];
-/// The least that is valid with the default interval, so that a run sees what was purged forgotten.
+/// The minimum valid value for the default interval, so that purged entries are forgotten within a
+/// run.
 const PURGE_AFTER: Duration = Duration::from_secs(45);
-/// How long the hosts may take to find each other.
+/// The time limit for initial discovery.
 const STARTS_WITHIN: Duration = Duration::from_secs(30);
-/// How long clocks stay wrong, at most.
+/// The maximum time for which clocks are skewed.
 const WRONG_MAX: Duration = Duration::from_secs(60);
-/// The last clock is set right so long after the first, at most.
+/// The maximum delay between the first and the last clock correction.
 const SET_WITHIN: Duration = Duration::from_secs(10);
-/// How long a host that is given up is down, at most.
+/// The maximum downtime of a host that gets purged.
 const DOWN_MAX: Duration = Duration::from_secs(120);
-/// How long catalogs must stay whole in the end: what was purged is forgotten by then.
+/// How long the catalogs must remain complete at the end. Purged entries are forgotten within this
+/// period.
 const STAYS: Duration = Duration::from_secs(100);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// What happens in a run.
+/// The parameters generated from the seed.
 #[derive(Clone, Debug)]
 struct Plan {
     ahead: Duration,
-    /// The hosts whose clocks are ahead: one or all.
+    /// The hosts whose clocks are ahead, either one or all.
     wrong: Vec<usize>,
-    /// Whether the nodes start under the wrong clocks.
+    /// Whether the clocks are already skewed when the nodes start.
     from_the_start: bool,
-    /// How long clocks stay wrong.
+    /// How long the clocks stay skewed.
     lasts: Duration,
-    /// When the clock of each of them is set right, from the first on.
+    /// The time at which each skewed clock is corrected, relative to the start of the corrections.
     set_right: Vec<Duration>,
-    /// The host that crashes then, and for how long it is down.
+    /// The host that crashes after the corrections, and its downtime.
     restarts: Option<(usize, Duration)>,
 }
 
@@ -77,7 +80,7 @@ impl Plan {
             }
         });
         let set_right = set_right.collect();
-        // Not the first: the others start from it.
+        // Exclude the first host, which is the bootstrap node.
         let restarts = chance(rng, 600_000).then(|| {
             let down = if chance(rng, 300_000) {
                 between(rng, PURGE_AFTER, DOWN_MAX)
@@ -103,7 +106,8 @@ impl Scenario for Clocks {
     }
 
     fn description(&self) -> &'static str {
-        "clocks are ahead by up to a day and are set right, with restarts; all catalogs stay whole"
+        "clocks are up to a day ahead and are corrected, with restarts; all catalogs stay \
+         complete"
     }
 
     fn nodes(&self) -> Nodes {
@@ -119,7 +123,7 @@ impl Scenario for Clocks {
         let plan = Plan::draw(&mut Streams::new(seed).stream("clocks"), hosts);
         let drawn = vec![format!("{plan:?}")];
         let config = Config::builder().with_purge_after(PURGE_AFTER).build();
-        let config = config.expect("it is the least that is valid");
+        let config = config.expect("`PURGE_AFTER` is valid");
         let (catalogs, findings) = (
             Catalogs::new(hosts, config.purge_after),
             Findings::default(),
@@ -168,7 +172,7 @@ impl Run {
             control.jump(&wrong[..], ahead);
             findings.reach(JUMPED);
         }
-        self.stay(plan.lasts, "while clocks were wrong").await?;
+        self.stay(plan.lasts, "while clocks were skewed").await?;
 
         let mut set_right: Vec<_> = plan.set_right.iter().zip(&wrong).collect();
         set_right.sort();
@@ -191,17 +195,17 @@ impl Run {
             });
         }
         let taken = self
-            .agree_within(interval, "after clocks were set right")
+            .agree_within(interval, "after clocks were corrected")
             .await?;
-        findings.measure(format!("all catalogs were whole again after {taken:?}"));
-        self.stay(STAYS, "after all was well").await
+        findings.measure(format!("all catalogs were complete again after {taken:?}"));
+        self.stay(STAYS, "in the steady state").await
     }
 
-    /// Waits until all catalogs are whole.
+    /// Waits until all catalogs are complete.
     async fn agree_within(&self, limit: Duration, when: &str) -> Result<Duration, String> {
         let begun = self.control.elapsed();
         loop {
-            // What was asked of the hosts has happened after the first of these.
+            // Pending crashes and restarts take effect during the first sleep.
             self.control.sleep(LOOK_EVERY).await;
             let taken = self.control.elapsed() - begun;
             match self.all_agree() {
@@ -214,7 +218,7 @@ impl Run {
         }
     }
 
-    /// All catalogs must be whole for so long.
+    /// Checks that all catalogs remain complete for `time`.
     async fn stay(&self, time: Duration, when: &str) -> Result<(), String> {
         let end = self.control.elapsed() + time;
         while self.control.elapsed() < end {

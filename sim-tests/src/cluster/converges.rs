@@ -1,5 +1,4 @@
-//! `discovery-converges`: hosts that know one address find each other, whatever the network does to
-//! packets.
+//! `discovery-converges`: hosts that know one address discover each other despite packet faults.
 
 use std::time::Duration;
 
@@ -15,11 +14,11 @@ use crate::{Nodes, Options, Outcome, Scenario};
 /// The scenario `discovery-converges`.
 pub struct Converges;
 
-/// How long the hosts may take to find each other.
+/// The time limit for convergence.
 const CONVERGES_WITHIN: Duration = Duration::from_secs(60);
-/// How long they must go on to agree.
+/// How long the catalogs must remain converged.
 const STAYS: Duration = Duration::from_secs(20);
-/// How often catalogs are looked at.
+/// The interval between checks of the catalogs.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 impl Scenario for Converges {
@@ -28,7 +27,8 @@ impl Scenario for Converges {
     }
 
     fn description(&self) -> &'static str {
-        "hosts find each other while packets are lost, doubled, reordered, corrupted and delayed"
+        "hosts discover each other while packets are lost, duplicated, reordered, corrupted and \
+         delayed"
     }
 
     fn nodes(&self) -> Nodes {
@@ -77,7 +77,7 @@ async fn script(
 ) -> Result<(), String> {
     while let Err(cause) = all_agree(hosts, control, catalogs) {
         if control.elapsed() > CONVERGES_WITHIN {
-            return Err(format!("after {CONVERGES_WITHIN:?} {cause}"));
+            return Err(format!("not converged after {CONVERGES_WITHIN:?}: {cause}"));
         }
         control.sleep(LOOK_EVERY).await;
     }
@@ -86,7 +86,7 @@ async fn script(
     while control.elapsed() < taken + STAYS {
         control.sleep(LOOK_EVERY).await;
         all_agree(hosts, control, catalogs)
-            .map_err(|cause| format!("they agreed, but not for long: {cause}"))?;
+            .map_err(|cause| format!("the catalogs diverged after converging: {cause}"))?;
     }
     Ok(())
 }

@@ -22,13 +22,13 @@ use crate::{Nodes, Options, Outcome, Scenario};
 /// The scenario `streams-crowd`.
 pub struct Crowd;
 
-/// How large a run is.
+/// The size of a run.
 #[derive(Clone, Copy)]
 struct Size {
     hosts: Nodes,
-    /// So many consumers take everything, and one nothing.
+    /// The number of consumers that read every message. One additional consumer never reads.
     takers: usize,
-    /// How long all may take.
+    /// The time limit for all messages to be delivered.
     limit: Duration,
 }
 
@@ -51,18 +51,18 @@ const FULL_STACK: Size = Size {
     limit: Duration::from_secs(1_200),
 };
 
-/// How often it is looked at how far all are.
+/// The interval between progress checks.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// What a run sends.
+/// The workload of a run.
 #[derive(Clone, Copy, Debug)]
 struct Load {
-    /// The consumers, with the one that takes nothing.
+    /// The number of consumers, including the one that never reads.
     consumers: usize,
     messages: u64,
-    /// Bytes of each message.
+    /// The length of each message in bytes.
     len: usize,
-    /// Messages that wait for a consumer, at each end.
+    /// The buffer size per consumer at each end, in messages.
     buffer: usize,
 }
 
@@ -72,7 +72,8 @@ impl Scenario for Crowd {
     }
 
     fn description(&self) -> &'static str {
-        "of 500 consumers (40 with the full stack) of one producer one takes nothing, and the others miss nothing"
+        "one of a producer's 500 consumers (40 with the full stack) never reads; the others miss \
+         no message"
     }
 
     fn nodes(&self) -> Nodes {
@@ -95,7 +96,7 @@ impl Scenario for Crowd {
         let simulation = Simulation::new(seed)
             .without_tokio_timers()
             .duration(size.limit * 2);
-        // The last host has the one that takes nothing as well.
+        // The last host also runs the consumer that never reads.
         let stopped = simulation.peer_id(&name(hosts));
         let counted = dropped.clone();
         let mut simulation = simulation.service(&name(0), move |network| {
@@ -113,7 +114,7 @@ impl Scenario for Crowd {
             let (done, dropped, findings) = (done.clone(), dropped.clone(), noted.clone());
             async move {
                 let result = script(&control, size, &done, &dropped).await;
-                findings.measure(format!("all have everything after {:?}", control.elapsed()));
+                findings.measure(format!("all messages were delivered after {:?}", control.elapsed()));
                 findings.conclude(result);
             }
         });
@@ -134,7 +135,8 @@ fn draw(streams: &Streams, size: Size) -> Load {
     }
 }
 
-/// Sends everything once all consumers are there, and counts who is dropped: only who takes nothing may be.
+/// Sends all messages once every consumer has subscribed, and counts disconnections. Only the
+/// consumer that never reads may be disconnected.
 async fn produce(
     network: Network,
     load: Load,
@@ -194,11 +196,11 @@ async fn consume(
     Ok(())
 }
 
-/// Takes all messages, in order and without a gap.
+/// Receives all messages and checks that they arrive in order and without gaps.
 async fn take(mut consumer: Consumer<Raw>, load: Load) -> Consumer<Raw> {
     for number in 0..load.messages {
         let message = consumer.recv_with_meta().await;
-        let (message, meta) = message.expect("the node goes on");
+        let (message, meta) = message.expect("the node is running");
         assert_eq!(meta.sequence, number, "a message is missing");
         assert_eq!(message.len(), load.len);
         assert_eq!(message[..8], number.to_le_bytes());
@@ -215,7 +217,8 @@ async fn script(
     while done.get() < takers || dropped.get() == 0 {
         if control.elapsed() > limit {
             return Err(format!(
-                "after {limit:?} only {} of {takers} have everything, and who takes nothing was dropped {} times",
+                "after {limit:?}, only {} of {takers} consumers have all messages, and the idle \
+                 consumer was disconnected {} times",
                 done.get(),
                 dropped.get()
             ));

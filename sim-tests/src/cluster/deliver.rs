@@ -1,5 +1,5 @@
-//! `streams-deliver`: several producers, many consumers, and faults; nothing comes twice, out of
-//! order, or is missing without a word.
+//! `streams-deliver`: several producers and many consumers run under faults. No message may be
+//! duplicated, reordered, or lost without a report.
 
 use std::time::Duration;
 
@@ -13,17 +13,17 @@ use crate::{Nodes, Options, Outcome, Scenario};
 /// The scenario `streams-deliver`.
 pub struct Deliver;
 
-/// How long things go wrong.
+/// The duration of the fault phase.
 const TROUBLE: Duration = Duration::from_secs(40);
-/// How long consumers may take afterwards to be subscribed to all producers.
+/// The time limit for all consumers to subscribe to all producers after the faults.
 const SUBSCRIBES_WITHIN: Duration = Duration::from_secs(90);
-/// Readings that each producer sends then, which all must arrive.
+/// The number of final readings that each producer then sends, all of which must arrive.
 const LAST_READINGS: u64 = 200;
-/// How long that may take.
+/// The time limit for the final readings to arrive.
 const ARRIVES_WITHIN: Duration = Duration::from_secs(60);
-/// How often the board is looked at.
+/// The interval between progress checks.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// How long a connection that is dead may be thought alive.
+/// The maximum time until a dead connection is detected.
 const CALMS_DOWN: Duration = Duration::from_secs(15);
 
 impl Scenario for Deliver {
@@ -32,7 +32,7 @@ impl Scenario for Deliver {
     }
 
     fn description(&self) -> &'static str {
-        "consumers get what is sent in order and once, and are told of what is missing"
+        "consumers receive messages in order and at most once, and every gap is reported"
     }
 
     fn nodes(&self) -> Nodes {
@@ -57,7 +57,7 @@ impl Scenario for Deliver {
         let drawn = vec![
             format!("{plan:?}"),
             format!("{config:?}"),
-            format!("{producers} producers, a reading each {pace:?} from each"),
+            format!("{producers} producers, each sending a reading every {pace:?}"),
         ];
         let (board, findings) = (Board::new(pace), Findings::default());
         // The checker follows the runs of each producer by its node id.
@@ -108,7 +108,7 @@ async fn script(
     while let Err(cause) = board.all_subscribed(producers, consumers) {
         if control.elapsed() > calm + SUBSCRIBES_WITHIN {
             return Err(format!(
-                "{SUBSCRIBES_WITHIN:?} after the last fault {cause}"
+                "{SUBSCRIBES_WITHIN:?} after the last fault: {cause}"
             ));
         }
         control.sleep(LOOK_EVERY).await;
@@ -118,14 +118,14 @@ async fn script(
     while let Err(cause) = board.all_received() {
         if control.elapsed() > finished + ARRIVES_WITHIN {
             return Err(format!(
-                "{ARRIVES_WITHIN:?} after all were subscribed {cause}"
+                "{ARRIVES_WITHIN:?} after all consumers subscribed: {cause}"
             ));
         }
         control.sleep(LOOK_EVERY).await;
     }
     let (readings, missing) = board.totals();
     findings.measure(format!(
-        "{readings} readings received, {missing} missing and told of"
+        "{readings} readings received, {missing} reported as missing"
     ));
     Ok(())
 }

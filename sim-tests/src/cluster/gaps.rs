@@ -1,38 +1,41 @@
-//! Whether what a consumer is told of missing readings of one producer is what it misses.
+//! Checks that the losses reported to a consumer match the readings that it missed from one
+//! producer.
 //!
-//! What is missing is told before the reading after the gap, but possibly in the same instant in
-//! which readings before the gap are still to be taken. What was told by the time that the consumer
-//! had taken all there was belongs to the next gap, to the last reading; what was told since may
-//! belong to a later one.
+//! A loss is reported before the reading that follows the gap, but readings that precede the gap
+//! may still be queued at that instant. Losses reported before the consumer last drained its queue
+//! must all belong to the next gap. Losses reported since then may belong to a later gap.
 //!
-//! Of the readings that a new life of the producer has sent before the first that arrives, and of
-//! those that the former life has sent last, any number may be told.
+//! After a producer restarts, any number of these readings may be reported as lost: the last
+//! readings of the previous boot, and the readings of the new boot before the first one that
+//! arrives.
 
-/// What one consumer has received of one producer, and what it was told of it. `L` names a life of
-/// the producer.
+/// The readings and loss reports that one consumer has received from one producer. `L` identifies a
+/// boot of the producer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Gaps<L> {
     at: Option<At<L>>,
-    /// Told by the time that all was taken, and not seen to be missing yet.
+    /// Losses reported before the queue was last drained, which no gap has confirmed yet.
     due: u64,
-    /// Told since then.
+    /// Losses reported since the queue was last drained.
     fresh: u64,
-    /// Told since then too, but before a new life began to arrive: it may belong to that beginning.
+    /// Losses reported since the last drain but before the first reading of a new boot. They may
+    /// refer to the restart.
     doubtful: u64,
 }
 
-/// How far a life has been received.
+/// The receive position within one boot of the producer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct At<L> {
     life: L,
-    /// The number that is due.
+    /// The next expected number.
     next: u64,
-    /// All from this number on have been received.
+    /// The number from which all readings have been received without a gap.
     unbroken_from: u64,
 }
 
-/// How many readings have been sent in lives before `life` that are not received where all has been up to
-/// `next`, a life and the number due in it. `lives` has each with its next number, from the first life on.
+/// Returns the number of readings that boots before `life` sent after the position `next`, which
+/// consists of a boot and its next expected number. `lives` lists all boots in order, each with its
+/// next number.
 pub(super) fn unreceived<L: Copy + PartialEq>(
     lives: &[(L, u64)],
     next: Option<(L, u64)>,
@@ -49,16 +52,16 @@ pub(super) fn unreceived<L: Copy + PartialEq>(
     sent.saturating_sub(received)
 }
 
-/// What a reading has shown.
+/// The position of a reading relative to the previous one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Shown {
-    /// Nothing is missing before it.
+    /// No reading is missing before this one.
     Next,
-    /// So many are missing before it, which were told.
+    /// This many readings are missing before this one, and their loss was reported.
     Missing(u64),
-    /// It is the first of its producer.
+    /// The first reading from the producer.
     First,
-    /// It is the first of another life than the one before.
+    /// The first reading from a new boot of the producer.
     NextLife,
 }
 
@@ -74,35 +77,37 @@ impl<L> Default for Gaps<L> {
 }
 
 impl<L: Copy + PartialEq> Gaps<L> {
-    /// The consumer is told that so many are missing.
+    /// Records a report that `messages` readings were lost.
     pub(super) fn told(&mut self, messages: u64) {
         self.fresh += messages;
     }
 
-    /// The consumer has taken all that there is.
+    /// Records that the consumer has drained its queue.
     pub(super) fn all_taken(&mut self) {
         self.due += self.fresh;
         self.fresh = 0;
         self.doubtful = 0;
     }
 
-    /// The life that is received and the number that is due.
+    /// Returns the current boot and the next expected number.
     pub(super) fn next(&self) -> Option<(L, u64)> {
         self.at.map(|at| (at.life, at.next))
     }
 
-    /// From which number on all readings of this life have been received, where one has.
+    /// Returns the number from which all readings of `life` have been received, if it is the
+    /// current boot.
     pub(super) fn unbroken_from(&self, life: L) -> Option<u64> {
         let at = self.at.filter(|at| at.life == life)?;
         Some(at.unbroken_from)
     }
 
-    /// How many are said to be missing that no reading has shown to be.
+    /// Returns the number of reported losses that no gap has confirmed.
     pub(super) const fn unaccounted(&self) -> u64 {
         self.due + self.fresh
     }
 
-    /// Takes a reading. `unreceived` readings of earlier lives, at most, have not been received.
+    /// Checks and records a reading. At most `unreceived` readings of earlier boots have not been
+    /// received.
     pub(super) fn take(&mut self, life: L, number: u64, unreceived: u64) -> Result<Shown, String> {
         let Some(at) = self.at.as_mut().filter(|at| at.life == life) else {
             let shown = if self.at.is_none() {
@@ -114,7 +119,7 @@ impl<L: Copy + PartialEq> Gaps<L> {
             return Ok(shown);
         };
         let Some(missing) = number.checked_sub(at.next) else {
-            return Err(format!("number {} was due", at.next));
+            return Err(format!("expected number {}", at.next));
         };
         at.next = number + 1;
         if missing > 0 {
@@ -122,13 +127,13 @@ impl<L: Copy + PartialEq> Gaps<L> {
         }
         let Some(rest) = missing.checked_sub(self.due) else {
             return Err(format!(
-                "{} were said to be missing, not {missing}",
+                "{} readings were reported as lost, but {missing} are missing",
                 self.due
             ));
         };
         if rest > self.fresh + self.doubtful {
             let told = self.due + self.fresh + self.doubtful;
-            return Err(format!("{missing} are missing, and it was told of {told}"));
+            return Err(format!("{missing} readings are missing, but only {told} were reported as lost"));
         }
         self.due = 0;
         let of_doubtful = rest.saturating_sub(self.fresh);
@@ -144,8 +149,8 @@ impl<L: Copy + PartialEq> Gaps<L> {
     fn begin(&mut self, life: L, number: u64, unreceived: u64) -> Result<(), String> {
         if self.due > unreceived + number {
             return Err(format!(
-                "{} were said to be missing, but there were only {unreceived} of earlier lives and \
-                 {number} of this one",
+                "{} readings were reported as lost, but only {unreceived} of earlier boots and \
+                 {number} of this boot are missing",
                 self.due
             ));
         }
@@ -167,7 +172,7 @@ impl<L: Copy + PartialEq> Gaps<L> {
 mod tests {
     use super::*;
 
-    /// Has received numbers 0 and 1 of the life 'a'.
+    /// Returns a checker that has received numbers 0 and 1 of boot 'a'.
     fn begun() -> Gaps<char> {
         let mut gaps = Gaps::default();
         assert_eq!(gaps.take('a', 0, 0), Ok(Shown::First));
@@ -188,7 +193,7 @@ mod tests {
         gaps.told(1);
         gaps.all_taken();
         assert!(gaps.take('a', 2, 0).is_err(), "nothing is missing");
-        assert!(begun().take('a', 1, 0).is_err(), "it came again");
+        assert!(begun().take('a', 1, 0).is_err(), "the reading is a duplicate");
     }
 
     #[test]
@@ -216,7 +221,7 @@ mod tests {
             assert_eq!(taken.is_ok(), passes, "{told}: {taken:?}");
             if passes {
                 assert_eq!((taken, gaps.next()), (Ok(Shown::NextLife), Some(('b', 5))));
-                assert!(gaps.take('b', 6, 0).is_err(), "{told}: a silent loss");
+                assert!(gaps.take('b', 6, 0).is_err(), "{told}: unreported loss");
             }
         }
     }

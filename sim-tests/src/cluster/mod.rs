@@ -1,4 +1,5 @@
-//! Whole nodes with their applications: what machines alone cannot show.
+//! Scenarios that run full nodes with applications, to test behaviour that the state machines alone
+//! do not cover.
 
 mod catalogs;
 mod chaos;
@@ -28,17 +29,18 @@ use smalti_sim::rng::{Streams, between, chance};
 
 use crate::{Coverage, Nodes, Options, Outcome};
 
-/// More hosts than these are slow.
+/// Runs with more hosts than the maximum are slow.
 const HOSTS: Nodes = Nodes {
     default: 8,
     min: 4,
     max: 16,
 };
 
-/// The furthest that a clock is off from the start, so that nobody is taken to be from the future.
+/// The maximum initial clock offset, small enough that no entry is rejected for being in the
+/// future.
 const OFFSET_MAX: Duration = Duration::from_secs(2);
 
-/// What a run finds out, shared by its script and its applications.
+/// The measurements, coverage and failure of a run, shared by its script and its applications.
 #[derive(Clone, Default)]
 pub(crate) struct Findings(Rc<RefCell<Found>>);
 
@@ -58,13 +60,13 @@ impl Findings {
         self.0.borrow_mut().coverage.reach(state);
     }
 
-    /// Takes note of how the script has ended.
+    /// Records the result of the script.
     pub(crate) fn conclude(&self, result: Result<(), String>) {
         self.0.borrow_mut().failure = result.err();
     }
 }
 
-/// Runs `simulation` and gathers what came of it.
+/// Runs `simulation` and returns its outcome, merged with `findings`.
 pub(crate) fn observe(
     simulation: Simulation,
     drawn: Vec<String>,
@@ -82,36 +84,37 @@ pub(crate) fn observe(
     }
 }
 
-/// What each host is called.
+/// Returns the name of a host.
 pub(crate) fn name(host: usize) -> String {
     format!("host-{host}")
 }
 
-/// Which faults there are, within what nodes tolerate of each other's clocks.
+/// Generates a fault plan that stays within the clock skew that nodes tolerate.
 pub(crate) fn draw_faults(streams: &Streams) -> FaultPlan {
     let mut plan = FaultPlan::swarm(&mut streams.stream("plan"));
     plan.offset_max = plan.offset_max.min(OFFSET_MAX);
-    // Jumps add up beyond that.
+    // Accumulated jumps would exceed that skew.
     plan.jumps = None;
     plan
 }
 
-/// The defaults, or intervals so short that peers are given up and come back within a run.
+/// Returns either the default configuration or intervals short enough for peers to be purged and
+/// rediscovered within a run.
 fn draw_config(streams: &Streams) -> Config {
     let mut rng = streams.stream("configuration");
     let mut config = Config::default();
     if !chance(&mut rng, 250_000) {
         let interval = between(&mut rng, Duration::from_secs(1), Duration::from_secs(3));
         config.announce_interval = interval;
-        // Twice the longest time between two announcements is the least that is valid.
+        // The minimum valid value is twice the longest interval between two announcements.
         config.purge_after = interval * 4 + between(&mut rng, Duration::ZERO, interval * 6);
     }
     config
 }
 
-/// How long nodes may take to agree once nothing goes wrong any more: a node that crashed for good is given
-/// up after `purge_after`, by clocks that run slow; after that the overlay may have to find
-/// together again.
+/// Returns the time limit for convergence after the last fault. A permanently crashed node is
+/// purged after `purge_after`, measured by clocks that may run slow. The overlay may then need time
+/// to reconnect.
 fn agrees_within(config: &Config) -> Duration {
     let purged = config.purge_after + config.purge_after / 10;
     purged + config.announce_interval * 4 + Duration::from_secs(30)

@@ -1,4 +1,4 @@
-//! What producers send in `streams-deliver`, and what consumers check of it.
+//! The producer and consumer applications of `streams-deliver`, and their checks.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,33 +15,33 @@ use smalti_sim::{AppResult, sleep};
 use super::Findings;
 use super::gaps::{Gaps, Shown, unreceived};
 
-pub(super) const MISSED: &str = "a consumer missed messages and was told so";
+pub(super) const MISSED: &str = "a consumer was notified of missed messages";
 pub(super) const RESUBSCRIBED: &str = "a consumer subscribed to a producer again";
-pub(super) const NEXT_LIFE: &str = "a consumer went on with the next life of a producer";
+pub(super) const NEXT_LIFE: &str = "a consumer continued with a restarted producer";
 
-/// How often a consumer shows to whom it is subscribed.
+/// The interval at which a consumer records its subscriptions.
 const SHOW_EVERY: Duration = Duration::from_millis(200);
 
-/// What is sent.
+/// The message that producers send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Reading {
-    /// Which life of the producer's node sends it.
+    /// The incarnation of the producer's node.
     life: Incarnation,
-    /// Counts the readings of that life.
+    /// The sequence number within that incarnation.
     number: u64,
 }
 
-/// How far a run is, for its producers.
+/// The phase of a run, which controls the producers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// Send on.
+    /// Producers send continuously.
     Sending,
-    /// Send so many more, and then no more.
+    /// Producers send this many more readings and then stop.
     Last(u64),
 }
 
-/// What producers have sent and consumers have received, in their present lives. A clone is the
-/// same.
+/// Tracks the readings that producers have sent and that consumers have received since their last
+/// boot. Clones share their state.
 #[derive(Clone)]
 pub(super) struct Board {
     state: Rc<RefCell<State>>,
@@ -52,32 +52,32 @@ pub(super) struct Board {
 
 #[derive(Default)]
 struct State {
-    /// What each producer has sent, by the node that it is on.
+    /// The send progress of each producer, by node.
     sent: BTreeMap<PeerId, Sent>,
-    /// What each consumer has received, by the node that it is on.
+    /// The receive progress of each consumer, by node.
     received: BTreeMap<PeerId, Received>,
-    /// All readings received.
+    /// The total number of received readings.
     readings: u64,
-    /// All readings that a consumer has missed within a life.
+    /// The total number of readings that consumers have missed within a boot of a producer.
     missing: u64,
 }
 
-/// What one producer has sent.
+/// The send progress of one producer.
 #[derive(Default)]
 struct Sent {
-    /// Each of its lives with the next number, from the first life to the present.
+    /// All boots of the producer in order, each with its next number.
     lives: Vec<(Incarnation, u64)>,
-    /// The first of the last readings of its present life.
+    /// The number of the first final reading of the current boot.
     last_from: Option<u64>,
-    /// Whether the present life has sent all.
+    /// Whether the current boot has sent all of its readings.
     done: bool,
 }
 
-/// What one consumer has received.
+/// The receive progress of one consumer.
 #[derive(Default)]
 struct Received {
     producers: Vec<PeerId>,
-    /// What it has received of each producer, and what it was told.
+    /// The readings and loss reports from each producer.
     gaps: BTreeMap<PeerId, Gaps<Incarnation>>,
 }
 
@@ -90,12 +90,12 @@ impl Board {
         }
     }
 
-    /// Lets all producers send `readings` more, and then no more.
+    /// Instructs all producers to send `readings` more readings and then stop.
     pub(super) fn finish(&self, readings: u64) {
         self.phase.send_replace(Phase::Last(readings));
     }
 
-    /// The application of a producer.
+    /// Runs the application of a producer.
     pub(super) async fn produce(self, network: Network) -> AppResult {
         let producer_id = network.local().id();
         let life = *network.discovery().me().incarnation();
@@ -114,7 +114,8 @@ impl Board {
             if last == Some(number) {
                 break;
             }
-            // Noted before, as it may arrive even where this life ends within `send`.
+            // Record the reading first, because it can arrive even if the host crashes during
+            // `send`.
             self.change_sent(producer_id, |sent| {
                 if let Some((_, next)) = sent.lives.last_mut() {
                     *next = number + 1;
@@ -126,7 +127,7 @@ impl Board {
             }
         }
         self.change_sent(producer_id, |sent| sent.done = true);
-        // What has been sent may still be on its way: the producer stays.
+        // Readings may still be in flight, so the producer must stay alive.
         std::future::pending().await
     }
 
@@ -134,7 +135,7 @@ impl Board {
         change(self.state.borrow_mut().sent.entry(producer).or_default());
     }
 
-    /// The application of a consumer: checks all that it receives.
+    /// Runs the application of a consumer, which checks everything that it receives.
     pub(super) async fn consume(self, network: Network, findings: Findings) -> AppResult {
         let local = network.local().id();
         let mut consumer: Consumer<Reading> = network.streams().consume();
@@ -145,7 +146,7 @@ impl Board {
         loop {
             tokio::select! {
                 biased;
-                // Before the readings, so that what is missing is told before they show it.
+                // Poll events before readings, so that a loss is reported before its gap is seen.
                 event = events.recv() => match event {
                     Some(Ok(event)) => self.told(local, &event, &findings),
                     None => return Ok(()),
@@ -155,11 +156,11 @@ impl Board {
                     let Some((reading, meta)) = reading else { return Ok(()) };
                     if reading.number != meta.sequence {
                         let sequence = meta.sequence;
-                        return Err(format!("{reading:?} came under the number {sequence}").into());
+                        return Err(format!("{reading:?} arrived with sequence number {sequence}").into());
                     }
                     self.take(local, meta.producer, reading, &findings)?;
                 }
-                // Neither an event nor a reading is there.
+                // No event or reading is pending.
                 () = &mut show => {
                     show = sleep(SHOW_EVERY);
                     if let Some(received) = self.state.borrow_mut().received.get_mut(&local) {
@@ -171,7 +172,7 @@ impl Board {
         }
     }
 
-    /// Takes note of what a consumer is told of a producer.
+    /// Records a consumer event.
     fn told(&self, consumer: PeerId, event: &ConsumerEvent, findings: &Findings) {
         let mut state = self.state.borrow_mut();
         let received = state.received.entry(consumer).or_default();
@@ -189,8 +190,8 @@ impl Board {
         }
     }
 
-    /// Takes note of a reading: it is none that was due before, and just what is missing has been
-    /// told.
+    /// Records a reading, and checks that it is not a duplicate and that the reported losses match
+    /// the gap.
     fn take(
         &self,
         consumer: PeerId,
@@ -219,14 +220,13 @@ impl Board {
                 *missing += messages;
             }
             Err(cause) => {
-                return Err(format!("{consumer} got {reading:?} of {producer}: {cause}"));
+                return Err(format!("{consumer} received {reading:?} from {producer}: {cause}"));
             }
         }
         Ok(())
     }
 
-    /// Why not every one of so many consumers is subscribed to every one of so many producers; `Ok`
-    /// where it is so.
+    /// Checks that all `consumers` consumers are subscribed to all `producers` producers.
     pub(super) fn all_subscribed(&self, producers: usize, consumers: usize) -> Result<(), String> {
         let state = self.state.borrow();
         let consuming = state.received.len();
@@ -244,8 +244,8 @@ impl Board {
         Ok(())
     }
 
-    /// Why not every consumer has received all the last readings of every producer's present life,
-    /// and been told of nothing else that is missing; `Ok` where it has.
+    /// Checks that every consumer has received all final readings from the current boot of every
+    /// producer, and has no unconfirmed loss reports.
     pub(super) fn all_received(&self) -> Result<(), String> {
         let state = self.state.borrow();
         for (producer, sent) in &state.sent {
@@ -257,13 +257,14 @@ impl Board {
                 if gaps.next() != Some((*life, *next)) {
                     let due = gaps.next().map(|(_, next)| next);
                     return Err(format!(
-                        "{consumer} waits for number {due:?} of {producer}, which has sent {next}"
+                        "{consumer} is waiting for number {due:?} from {producer}, which has \
+                         sent {next}"
                     ));
                 }
                 if gaps.unbroken_from(*life) > sent.last_from {
                     return Err(format!(
-                        "{consumer} misses one of the last readings of {producer}, which begin with \
-                         {:?}: all from {:?} on have arrived",
+                        "{consumer} missed a final reading from {producer}: the final readings \
+                         start at {:?}, but are only contiguous from {:?}",
                         sent.last_from,
                         gaps.unbroken_from(*life)
                     ));
@@ -271,7 +272,7 @@ impl Board {
                 let unaccounted = gaps.unaccounted();
                 if unaccounted > 0 {
                     return Err(format!(
-                        "{consumer} was told of {unaccounted} readings of {producer} too many"
+                        "{consumer} received {unaccounted} excess loss reports for {producer}"
                     ));
                 }
             }

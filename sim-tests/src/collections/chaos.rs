@@ -1,4 +1,5 @@
-//! `collections-chaos`: collections that hosts write, read and follow under faults of network, clocks and processes.
+//! `collections-chaos`: hosts write, read and follow collections under network, clock and process
+//! faults.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -27,28 +28,29 @@ const HOSTS: Nodes = Nodes {
     max: 8,
 };
 
-/// How long things go wrong.
+/// The duration of the fault phase.
 const TROUBLE: Duration = Duration::from_secs(40);
-/// How long links that are dead may be thought alive, and peers be waited for before they are dialled again.
+/// The maximum time until dead links are detected and redial backoffs have expired.
 const CALMS_DOWN: Duration = Duration::from_secs(20);
-/// How long each host may take afterwards to get a write and a read through and to have what all have: ten election
-/// timeouts and the time in which who was away is found again.
+/// The time limit for all hosts to then complete a write and a read and to converge. The limit
+/// covers ten election timeouts plus the rediscovery of hosts that were unreachable.
 const SETTLES_WITHIN: Duration = Duration::from_secs(60);
-/// How long hosts that begin apart may stay so.
+/// The range of durations of the initial partition.
 const APART: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(25));
 
 /// The collections of a run.
 type Parts = Rc<Vec<Rc<dyn Part>>>;
 
-/// Makes one of them.
+/// Creates the workload for one collection.
 type MakePart = fn(&World) -> Rc<dyn Part>;
 
-/// What a run is, as drawn from its seed.
+/// The parameters generated from the seed.
 struct Draw {
     hosts: usize,
     setting: Setting,
     plan: FaultPlan,
-    /// So many hosts, the first, do not reach the others for so long from the start.
+    /// The initial partition: the number of leading hosts that are separated from the others, and
+    /// the duration.
     apart: Option<(usize, Duration)>,
     kinds: Vec<MakePart>,
 }
@@ -63,7 +65,7 @@ impl Draw {
         } else {
             4 + below(&mut rng, 2) as usize
         };
-        // One or two only read.
+        // One or two hosts only read.
         let readers = (1 + below(&mut rng, 2) as usize).min(hosts - 1);
         let writers = hosts - readers;
         let storage = if chance(&mut rng, 500_000) {
@@ -84,7 +86,7 @@ impl Draw {
             config,
             storage,
             writers,
-            // Of a stream of its own: the other draws are as they would be without it.
+            // A separate random stream ensures that this choice does not affect the other values.
             write_secret: chance(&mut streams.stream("who may write"), 500_000)
                 .then(|| WriteKey::from_bytes([1; 32])),
             pace: between(
@@ -106,7 +108,7 @@ impl Draw {
     }
 }
 
-/// One to three kinds of collections.
+/// Picks one to three kinds of collections.
 fn draw_kinds(rng: &mut ChaCha8Rng) -> Vec<MakePart> {
     let mut kinds: Vec<MakePart> = vec![
         part::<Numbers>,
@@ -123,9 +125,11 @@ fn draw_kinds(rng: &mut ChaCha8Rng) -> Vec<MakePart> {
     kinds
 }
 
-/// Faults that leave a majority of each collection's incarnations alive: a writer without a disk that crashes is another
-/// member when it comes back, and when too many have gone nobody is left who could decide. So where nothing is on disk only
-/// readers crash, and pause.
+/// Generates faults that leave a majority of each collection's incarnations alive.
+///
+/// A writer without a disk returns from a crash as a new member, so too many crashes would
+/// permanently lose the quorum. If the collections are in memory, only readers are therefore
+/// crashed or paused.
 fn plan_for(setting: &Setting, streams: &Streams) -> FaultPlan {
     let mut plan = draw_faults(streams);
     if setting.storage == Storage::InMemory && plan.crashes.is_some() {
@@ -140,7 +144,7 @@ impl Scenario for Chaos {
     }
 
     fn description(&self) -> &'static str {
-        "writers and readers of collections keep what was acknowledged, and see one history of it"
+        "collections retain acknowledged writes, and all writers and readers see one history"
     }
 
     fn nodes(&self) -> Nodes {
@@ -166,7 +170,7 @@ impl Scenario for Chaos {
             world.reach(GUARDED);
         }
         let drawn = vec![
-            format!("{} hosts, apart: {:?}", draw.hosts, draw.apart),
+            format!("{} hosts, initial partition: {:?}", draw.hosts, draw.apart),
             format!("{:?}", draw.plan),
             format!("{:?}", draw.setting),
         ];
@@ -219,7 +223,7 @@ impl Scenario for Chaos {
     }
 }
 
-/// A run, in the hands of its script.
+/// The state of the script of a run.
 struct Run {
     control: Control,
     world: World,
@@ -253,13 +257,14 @@ impl Run {
         }
         if let Some(cause) = why_unsettled() {
             return Err(format!(
-                "{SETTLES_WITHIN:?} after all went well again: {cause}"
+                "{SETTLES_WITHIN:?} after the last fault: {cause}"
             ));
         }
         self.parts.iter().try_for_each(|part| part.judge())
     }
 
-    /// Tells the time until `holds`, `limit` has passed, or something is wrong.
+    /// Updates the workloads' time until `holds` returns `true`, `limit` has elapsed, or a failure
+    /// is recorded.
     async fn wait(&self, limit: Duration, mut holds: impl FnMut() -> bool) {
         let until = self.control.elapsed() + limit;
         self.control

@@ -1,4 +1,4 @@
-//! Contents as plain values of the standard library, and what changes make of them.
+//! Models of the collections as standard library values, and the effect of changes on them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -8,7 +8,7 @@ use smalti_core::collections::{
     VecChange,
 };
 
-/// What is used of each kind.
+/// The map under test. The following aliases instantiate the other kinds of collections.
 pub(super) type Numbers = Map<u64, u64>;
 pub(super) type Value = Cell<u64>;
 pub(super) type Decision = Once<u64>;
@@ -16,51 +16,54 @@ pub(super) type List = Vec<u64>;
 pub(super) type Queue = PriorityQueue<u64, u64, u64>;
 pub(super) type Members = Set<u64>;
 
-/// Keys of the map that are only ever written together, to the same value.
+/// Two keys of the map that are always written together, with the same value.
 pub(super) const TWINS: [u64; 2] = [10, 11];
 
-/// A kind of collection whose changes can be followed.
+/// A collection whose changes can be applied to a model.
 pub(super) trait Contents: Collection {
     /// The contents as a plain value.
     type Plain: Clone + Default + PartialEq + Debug;
 
     fn plain(&self) -> Self::Plain;
 
-    /// What a change makes of contents, and which item it has moved.
+    /// Applies a change to `contents` and returns its effect on the items.
     ///
     /// # Errors
-    /// Where no write can have made that change.
+    ///
+    /// Fails if no write can have produced the change.
     fn follow(contents: &mut Self::Plain, change: Self::Change) -> Result<Moved, String>;
 
-    /// Whether these can be the contents of any moment.
+    /// Checks the invariants that hold for every state of the collection.
     ///
     /// # Errors
-    /// Why not.
+    ///
+    /// Returns a description of the violated invariant.
     fn look(&self) -> Result<(), String> {
         Ok(())
     }
 
-    /// The items, where it is a collection of items.
+    /// Returns the items if this is a list or a queue.
     fn items_in(contents: &Self::Plain) -> std::vec::Vec<u64> {
         let _ = contents;
         std::vec::Vec::new()
     }
 }
 
-/// What became of items by a change.
+/// The effect of a change on the items.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Moved {
     Nothing,
     Came(u64),
-    /// It went, and was then the first, the last, or both.
+    /// An item was removed. The flags indicate whether it was the first item, the last item, or
+    /// both.
     Went {
         item: u64,
         is_first: bool,
         is_last: bool,
     },
-    /// They went at once.
+    /// Several items were removed simultaneously.
     Swept(std::vec::Vec<u64>),
-    /// The items at these places were exchanged.
+    /// The items at these positions were swapped.
     Swapped([u64; 2]),
 }
 
@@ -76,7 +79,7 @@ impl Contents for Numbers {
             MapChange::Inserted(key, value) => drop(contents.insert(key, value)),
             MapChange::Removed(key) => {
                 let removed = contents.remove(&key);
-                removed.ok_or(format!("key {key} was removed and is not there"))?;
+                removed.ok_or(format!("key {key} was removed but is not present"))?;
             }
             MapChange::Cleared => contents.clear(),
             _ => unreachable!("the test must handle the new variant"),
@@ -115,7 +118,7 @@ impl Contents for Members {
         if is_right {
             Ok(Moved::Nothing)
         } else {
-            Err(format!("{change:?} changes nothing"))
+            Err(format!("{change:?} has no effect"))
         }
     }
 }
@@ -177,7 +180,7 @@ impl Contents for List {
                 Ok(Moved::Swept(contents.split_off(len)))
             }
             other => Err(format!(
-                "{other:?} of {} items is no change",
+                "{other:?} is not a valid change for {} items",
                 contents.len()
             )),
         }
@@ -213,7 +216,7 @@ impl Contents for Queue {
             QueueChange::Removed(key) => {
                 let removed = contents.remove(&key);
                 let (priority, _) =
-                    removed.ok_or(format!("key {key} was removed and is not there"))?;
+                    removed.ok_or(format!("key {key} was removed but is not present"))?;
                 let others = || contents.iter().map(|(other, (of, _))| (*of, *other));
                 Ok(Moved::Went {
                     item: key,
@@ -222,7 +225,7 @@ impl Contents for Queue {
                 })
             }
             QueueChange::Cleared if contents.is_empty() => {
-                Err("a queue without entries was cleared".to_owned())
+                Err("an empty queue was cleared".to_owned())
             }
             QueueChange::Cleared => {
                 let keys = std::mem::take(contents).into_keys();
@@ -249,7 +252,7 @@ impl Contents for Queue {
             return Ok(());
         }
         Err(format!(
-            "the entries are not in order, or more than {:?}: {order:?}",
+            "the entries are out of order or exceed the capacity {:?}: {order:?}",
             self.capacity()
         ))
     }

@@ -1,21 +1,21 @@
-//! One who follows the changes of a collection, and knows at each moment what the contents must be.
+//! Rebuilds the contents of a collection from its change feed, to check the feed against reads.
 
 use smalti_core::collections::{Changed, Lagged};
 use smalti_core::groups::Version;
 
 use super::contents::{Contents, Moved};
 
-/// Contents that are kept up to date by changes alone.
+/// A model of the contents that is updated only from changes.
 pub(super) struct Follower<C: Contents> {
-    /// How far it has come.
+    /// The version of the last change.
     at: Option<Version>,
-    /// More may come of that version: what one write has changed is told one by one.
+    /// Whether more changes with that version may follow. One write can produce several changes.
     may_go_on: bool,
     contents: C::Plain,
 }
 
 impl<C: Contents> Follower<C> {
-    /// One who is told what comes after `at`, where the contents were these.
+    /// Creates a follower for the changes after `at`, at which the collection held `contents`.
     pub(super) const fn new(at: Option<Version>, contents: C::Plain) -> Self {
         Self {
             at,
@@ -24,73 +24,77 @@ impl<C: Contents> Follower<C> {
         }
     }
 
-    /// Takes a change.
+    /// Applies a change.
     ///
     /// # Errors
-    /// Where it cannot be the next.
+    ///
+    /// Fails if the change cannot be the next one.
     pub(super) fn take(&mut self, changed: Changed<C::Change>) -> Result<Moved, String> {
         let Changed { version, change } = changed;
         if let Some(at) = self.at {
             let goes_on = self.may_go_on && at == version;
             if !goes_on && !is_after(version, at)? {
-                return Err(format!("a change of {version:?} is told after {at:?}"));
+                return Err(format!("a change at {version:?} was reported after {at:?}"));
             }
         }
         (self.at, self.may_go_on) = (Some(version), true);
         C::follow(&mut self.contents, change).map_err(|cause| {
             format!(
-                "at {version:?}: {cause}, where there is {:?}",
+                "at {version:?}: {cause}; contents: {:?}",
                 self.contents
             )
         })
     }
 
-    /// Takes contents in place of changes.
+    /// Replaces the contents after the feed has lagged.
     ///
     /// # Errors
-    /// Where nothing was missed.
+    ///
+    /// Fails if no change can have been missed.
     pub(super) fn lag(&mut self, lagged: &Lagged<C>) -> Result<(), String> {
         self.replace(lagged.view.version(), lagged.view.plain())
     }
 
     fn replace(&mut self, version: Option<Version>, contents: C::Plain) -> Result<(), String> {
-        let version = version.ok_or("contents without a version were missed")?;
+        let version = version.ok_or("a lag notification has no version")?;
         if let Some(at) = self.at
             && at.generation == version.generation
             && !is_after(version, at)?
         {
-            return Err(format!("{version:?} was missed after {at:?}"));
+            return Err(format!("a lag to {version:?} was reported after {at:?}"));
         }
         (self.at, self.may_go_on) = (Some(version), false);
         self.contents = contents;
         Ok(())
     }
 
-    /// There is nothing to be told now: reads must see just this.
+    /// Checks that the model equals `contents`, which must hold whenever no change is pending.
     ///
     /// # Errors
-    /// Where they do not.
+    ///
+    /// Fails if the contents differ.
     pub(super) fn is_level(&self, contents: &C::Plain) -> Result<(), String> {
         if self.contents == *contents {
             return Ok(());
         }
         Err(format!(
-            "who has followed the changes to {:?} has {:?}, and the contents are {contents:?}",
+            "applying the changes up to {:?} yields {:?}, but the contents are {contents:?}",
             self.at, self.contents
         ))
     }
 }
 
-/// Whether a version comes after another one.
+/// Returns whether `version` is later than `at`.
 ///
 /// # Errors
-/// Where that is of another generation, of which nobody has told.
+///
+/// Fails if the versions belong to different generations, because the switch was not reported.
 fn is_after(version: Version, at: Version) -> Result<bool, String> {
     if version.generation == at.generation {
         return Ok(version.index > at.index);
     }
     Err(format!(
-        "a change of {version:?} is told after {at:?}, as if they were of one generation"
+        "a change at {version:?} was reported after {at:?} without a generation switch"
     ))
 }
 

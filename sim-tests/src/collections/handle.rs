@@ -1,4 +1,4 @@
-//! One collection on one host, for one life of it.
+//! The client of one collection on one host, for one boot of that host.
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -22,7 +22,7 @@ use super::record::{Acknowledged, Record, is_fresh};
 use super::slots::{Act, Seen, Slot};
 use super::world::{DISCARDED, LAGGED, LAGGED_LIVE, Phase, RECOVERED, SNAPSHOT, World, reaches};
 
-/// How long is waited before what did not get through is tried again.
+/// The delay before a failed operation is retried.
 const TRY_AGAIN: Duration = Duration::from_millis(50);
 
 pub(super) struct Handle<C: Kind> {
@@ -31,11 +31,11 @@ pub(super) struct Handle<C: Kind> {
     host: usize,
     client: ClientId,
     reader: Reader<C>,
-    /// `None`: this host only reads.
+    /// `None` if this host only reads.
     writer: Option<Writer<C>>,
-    /// Contents that were read some time ago.
+    /// Contents that were read earlier, from which a change feed can be resumed.
     kept: RefCell<Option<(Version, C::Plain)>>,
-    /// How often this host was told that the generation of the collection that it belonged to was discarded.
+    /// The number of times that this host's generation of the collection has been discarded.
     given_up: watch::Sender<u64>,
 }
 
@@ -74,7 +74,7 @@ impl<C: Kind> Handle<C> {
         })
     }
 
-    /// Uses the collection, follows it, and hears of it, until something is wrong.
+    /// Runs the workload, follows the changes and processes events until a check fails.
     pub(super) async fn live(&self) -> Result<(), String> {
         let name = format!("{} of {}", C::NAME, self.client);
         let streams = self.world.streams();
@@ -101,7 +101,7 @@ impl<C: Kind> Handle<C> {
         Err(format!("{} of host {}: {error}", C::NAME, self.host))
     }
 
-    /// Stands in for an operator, who keeps either generation of a conflict.
+    /// Simulates an operator who resolves a conflict in favour of either generation.
     async fn resolve_conflicts(&self, mut rng: ChaCha8Rng) -> Infallible {
         loop {
             sleep(Duration::from_secs(2)).await;
@@ -121,7 +121,7 @@ impl<C: Kind> Handle<C> {
         }
     }
 
-    // ---- What is done ----
+    // ---- Workload ----
 
     async fn work(&self, rng: &mut ChaCha8Rng) -> Result<Infallible, String> {
         let mut phase = self.world.phase();
@@ -131,17 +131,18 @@ impl<C: Kind> Handle<C> {
         let pace = self.world.setting().pace;
         while *phase.borrow_and_update() == Phase::Work {
             let pause = between(rng, Duration::ZERO, pace * 2);
-            // A phase that has changed in the meantime is looked at next.
+            // The loop condition detects a phase change.
             let _ = timeout(pause, phase.changed()).await;
-            // What one operation draws has nothing to do with whether others take place.
+            // Each operation has a separate generator, so that skipping one does not affect the
+            // others.
             let rng = &mut ChaCha8Rng::seed_from_u64(rng.next_u64());
             if !operation_enabled(format_args!("{} uses its {}", self.client, C::NAME)) {
                 continue;
             }
             match &self.writer {
-                // What became of it is on record.
+                // The outcome is recorded in the history.
                 Some(writer) if chance(rng, 700_000) => drop(C::write(self, writer, rng).await),
-                // Fails where no majority can be reached.
+                // The read fails if no majority is reachable.
                 _ => drop(self.read().await?),
             }
         }
@@ -155,13 +156,14 @@ impl<C: Kind> Handle<C> {
                 changed = given_up.changed() => changed.map_err(|error| error.to_string()),
                 error = self.show() => Err(error),
             };
-            // What was got through in a generation that is discarded does not count.
+            // Operations that completed in a discarded generation do not count.
             ended?;
             self.record.borrow_mut().settled.remove(&self.host);
         }
     }
 
-    /// Waits until the collection is online, which must have all then that was acknowledged before.
+    /// Waits until the collection is online, and checks that it has all previously acknowledged
+    /// writes.
     async fn come_online(&self) -> Result<(), String> {
         let before = self.record.borrow().acknowledged_before.clone();
         let online = match &self.writer {
@@ -172,7 +174,8 @@ impl<C: Kind> Handle<C> {
         self.has_all(&before)
     }
 
-    /// Checks each time the host becomes online that it has all that was acknowledged before it heard its leader.
+    /// Checks that whenever the host comes online, it has all writes that were acknowledged before
+    /// it learned of its leader.
     async fn watch_online(&self) -> Result<Infallible, String> {
         let when = self.reader.when();
         loop {
@@ -181,7 +184,8 @@ impl<C: Kind> Handle<C> {
             if when.online().await.is_err() {
                 return std::future::pending().await;
             }
-            // Where there was a leader already, it may have been asked before this.
+            // If a leader was already known, the host may have queried it before `before` was
+            // captured.
             if !has_leader {
                 self.has_all(&before)?;
             }
@@ -189,12 +193,12 @@ impl<C: Kind> Handle<C> {
         }
     }
 
-    /// Whether reads on this host, which is online, see all that was acknowledged `before`.
+    /// Checks that local reads on this online host see all writes that were acknowledged `before`.
     fn has_all(&self, before: &Acknowledged) -> Result<(), String> {
         let Some(generation) = self.reader.status().generation else {
-            return Err("it is online and belongs to no generation".to_owned());
+            return Err("the collection is online but has no generation".to_owned());
         };
-        // A view has no version where nothing was written.
+        // A view has no version if nothing has been written.
         let nothing = Version {
             generation,
             index: Index::ZERO,
@@ -202,7 +206,7 @@ impl<C: Kind> Handle<C> {
         is_fresh(self.reader.version().unwrap_or(nothing), before)
     }
 
-    /// Reads all by a strong view.
+    /// Reads all slots using a strong view.
     async fn read(&self) -> Result<Option<Version>, String> {
         let acts: Vec<_> = C::slots().iter().map(|slot| (*slot, Act::Read)).collect();
         let places = self.begin(&acts);
@@ -213,7 +217,7 @@ impl<C: Kind> Handle<C> {
             Ok(view) => view,
             Err(QueryError::Stopped(why)) => return Err(why.to_string()),
             Err(_) => {
-                // A read that failed has shown nothing.
+                // A failed read has observed nothing.
                 places
                     .into_iter()
                     .for_each(|place| record.slots.failed(place));
@@ -227,7 +231,7 @@ impl<C: Kind> Handle<C> {
         if let Some(local) = self.reader.version()
             && !reaches(local, version)
         {
-            return Err(format!("{local:?} is shown after {version:?} was read"));
+            return Err(format!("the local version is {local:?} after a strong read of {version:?}"));
         }
         for (place, slot) in places.into_iter().zip(C::slots()) {
             let seen = Seen::held(C::held(&view, *slot));
@@ -237,7 +241,7 @@ impl<C: Kind> Handle<C> {
         Ok(Some(version))
     }
 
-    /// Gets a write and a read through, whatever it takes.
+    /// Retries until one write and one read have succeeded.
     async fn settle(&self, rng: &mut ChaCha8Rng) -> Result<Version, String> {
         if let Some(writer) = &self.writer {
             while C::write(self, writer, rng).await.is_none() {
@@ -252,7 +256,7 @@ impl<C: Kind> Handle<C> {
         }
     }
 
-    /// Shows what this host has, until that makes no sense.
+    /// Reports this host's contents after every update. Returns only if a check fails.
     async fn show(&self) -> String {
         let mut updated = self.reader.when().updated();
         loop {
@@ -275,13 +279,13 @@ impl<C: Kind> Handle<C> {
         Ok(())
     }
 
-    // ---- What is on record of writes ----
+    // ---- Recording of writes ----
 
     pub(super) const fn world(&self) -> &World {
         &self.world
     }
 
-    /// Notes that places are written, and gives where that is on record.
+    /// Records the start of operations on slots, and returns their indices in the history.
     pub(super) fn begin(&self, acts: &[(Slot, Act)]) -> Vec<usize> {
         let slots = &mut self.record.borrow_mut().slots;
         let now = self.world.now();
@@ -290,7 +294,7 @@ impl<C: Kind> Handle<C> {
             .collect()
     }
 
-    /// Notes what became of it, and what was seen of each place.
+    /// Records the outcome of operations on slots, with the value that each observed.
     pub(super) fn end<T>(
         &self,
         places: &[usize],
@@ -311,7 +315,7 @@ impl<C: Kind> Handle<C> {
         Some(*version)
     }
 
-    /// Notes that an item is put that there was not before, and gives it.
+    /// Records the start of an insertion of a new, unique item, and returns the item.
     pub(super) fn putting(&self, is_behind: bool) -> u64 {
         let item = self.world.number();
         let items = &mut self.record.borrow_mut().items;
@@ -319,7 +323,7 @@ impl<C: Kind> Handle<C> {
         item
     }
 
-    /// Notes what became of it, as of all `items` of one write.
+    /// Records the outcome of a write that inserts `items`.
     pub(super) fn put<T>(
         &self,
         items: &[u64],
@@ -331,12 +335,12 @@ impl<C: Kind> Handle<C> {
         })
     }
 
-    /// Notes that an item is taken, and gives where that is on record.
+    /// Records the start of a removal of one item, and returns its index in the history.
     pub(super) fn taking(&self, from: End) -> usize {
         self.record.borrow_mut().items.taking(from)
     }
 
-    /// Notes what became of it, and which item it was.
+    /// Records the outcome of a removal, with the removed item.
     pub(super) fn taken<T>(
         &self,
         place: usize,
@@ -346,13 +350,13 @@ impl<C: Kind> Handle<C> {
         self.note(result, |items, fate| items.taken(place, fate.map(item)))
     }
 
-    /// Notes that items are removed, however many, and gives where that is on record. `is_one_change`: a reader that follows is told
-    /// of all at once.
+    /// Records the start of a bulk removal, and returns its index in the history. `is_one_change`
+    /// indicates that the change feed reports the removal as a single change.
     pub(super) fn sweeping(&self, is_one_change: bool) -> usize {
         self.record.borrow_mut().items.sweeping(is_one_change)
     }
 
-    /// Notes what became of it, and how many they were.
+    /// Records the outcome of a bulk removal, with the number of removed items.
     pub(super) fn swept(
         &self,
         place: usize,
@@ -363,12 +367,12 @@ impl<C: Kind> Handle<C> {
         })
     }
 
-    /// Notes that the items at two places are exchanged, and gives where that is on record.
+    /// Records the start of a swap of two positions, and returns its index in the history.
     pub(super) fn swapping(&self, places: [u64; 2]) -> usize {
         self.record.borrow_mut().items.swapping(places)
     }
 
-    /// Notes what became of it.
+    /// Records the outcome of a swap.
     pub(super) fn swapped(
         &self,
         place: usize,
@@ -379,7 +383,7 @@ impl<C: Kind> Handle<C> {
         })
     }
 
-    /// Notes what became of a write of items.
+    /// Records the outcome of a write that affects items.
     pub(super) fn note<T>(
         &self,
         result: &Result<Executed<T>, WriteError<C>>,
@@ -397,29 +401,29 @@ impl<C: Kind> Handle<C> {
         Some(version)
     }
 
-    /// What the host has now.
+    /// Returns the host's current local view.
     pub(super) fn view(&self) -> View<C> {
         self.reader.view()
     }
 
-    // ---- What is told ----
+    // ---- Events and changes ----
 
     async fn hear(&self) -> Result<Infallible, String> {
         let mut events = self.reader.events();
         loop {
             let event = match events.recv().await {
                 Some(Ok(event)) => event,
-                None => return Err("it has ended".to_owned()),
-                // What comes next is not missed.
+                None => return Err("the event stream has ended".to_owned()),
+                // Later events are still delivered after a lag.
                 Some(Err(_)) => continue,
             };
             match event {
                 GroupEvent::Discarded(discarded) => {
                     self.world.reach(DISCARDED);
-                    let given_up = self.reader.discarded_contents(&discarded);
-                    let given_up = given_up.map_err(|error| error.to_string())?;
+                    let contents = self.reader.discarded_contents(&discarded);
+                    let contents = contents.map_err(|error| error.to_string())?;
                     let mut record = self.record.borrow_mut();
-                    record.views.note(discarded.version, &given_up.plain())?;
+                    record.views.note(discarded.version, &contents.plain())?;
                     self.given_up.send_modify(|times| *times += 1);
                 }
                 GroupEvent::Recovered(recovery) => {
@@ -434,7 +438,7 @@ impl<C: Kind> Handle<C> {
         }
     }
 
-    /// Follows the changes, beginning anew now and then.
+    /// Follows the change feed, and occasionally restarts it.
     async fn follow(&self, rng: &mut ChaCha8Rng) -> Result<Infallible, String> {
         loop {
             let (at, contents) = self.begin_at(rng);
@@ -444,7 +448,7 @@ impl<C: Kind> Handle<C> {
         }
     }
 
-    /// The beginning, what is there now, or what was there some time ago.
+    /// Picks a starting point for the feed: the beginning, the current state, or an earlier state.
     fn begin_at(&self, rng: &mut ChaCha8Rng) -> (Option<Version>, C::Plain) {
         let kept = self.kept.borrow().clone();
         match (below(rng, 3), kept) {
@@ -486,13 +490,13 @@ impl<C: Kind> Handle<C> {
                     follower.lag(&lagged)?;
                     self.record.borrow_mut().look(&lagged.view)?;
                 }
-                None => return Err("its changes have ended".to_owned()),
+                None => return Err("the change feed has ended".to_owned()),
             }
         }
         Ok(())
     }
 
-    /// Nothing is to be told: what was told leads to what is read, just now.
+    /// Checks that the reported changes yield the current contents. No change may be pending.
     fn is_level(&self, follower: &Follower<C>) -> Result<(), String> {
         let view = self.reader.view();
         follower.is_level(&view.plain())?;

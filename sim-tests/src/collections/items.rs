@@ -1,4 +1,5 @@
-//! Items that are put into a collection and taken out of it again: each is there once, and goes to one taker.
+//! The checker for lists and queues: each inserted item is present once and is removed by at most
+//! one operation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,19 +8,19 @@ use smalti_sim::history::ClientId;
 
 use super::contents::Moved;
 
-/// What is known of an operation.
+/// The outcome of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fate<T> {
-    /// Nobody knows, yet or ever.
+    /// The write is pending, or its outcome is unknown.
     Unknown,
-    /// It has had no effect, and never will.
+    /// The write has had no effect and never will.
     Refused,
-    /// It took effect.
+    /// The write took effect at this version.
     Done(Version, T),
 }
 
 impl<T> Fate<T> {
-    /// The same of what `map` makes of it.
+    /// Applies `map` to the result of a successful write.
     pub(super) fn map<U>(self, map: impl FnOnce(T) -> U) -> Fate<U> {
         match self {
             Self::Unknown => Fate::Unknown,
@@ -29,18 +30,18 @@ impl<T> Fate<T> {
     }
 }
 
-/// From where an item is taken.
+/// The end from which an item is removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
     First,
     Last,
-    /// Wherever it is.
+    /// Any position.
     Any,
 }
 
 struct Put {
     handle: ClientId,
-    /// Whether it was put behind all others.
+    /// Whether the item was appended at the back.
     is_behind: bool,
     fate: Fate<()>,
 }
@@ -50,21 +51,21 @@ struct Take {
     fate: Fate<Option<u64>>,
 }
 
-/// Items that went without their taker being told which.
+/// A removal that does not report which items it removed.
 struct Sweep {
-    /// Whether those who follow the changes are told of all at once.
+    /// Whether the change feed reports the removal as a single change.
     is_one_change: bool,
-    /// How many they were.
+    /// The outcome, with the number of removed items.
     fate: Fate<u64>,
 }
 
-/// An exchange of the items at two places.
+/// A swap of the items at two positions.
 struct Swap {
     places: [u64; 2],
     fate: Fate<()>,
 }
 
-/// What those have seen of an item who follow the changes.
+/// The insertion and removal of an item, as observed in change feeds.
 #[derive(Clone, Copy, Default)]
 struct Sighting {
     came: Option<Index>,
@@ -76,11 +77,12 @@ struct Went {
     at: Index,
     is_first: bool,
     is_last: bool,
-    /// It went with others, by one change.
+    /// Whether the item was part of a bulk removal that was reported as a single change.
     is_swept: bool,
 }
 
-/// All that was put into one collection and taken out of it. Items are numbered as they are put.
+/// The history of all insertions into and removals from one collection. Items are numbered in the
+/// order in which their insertions start.
 #[derive(Default)]
 pub(super) struct Items {
     puts: BTreeMap<u64, Put>,
@@ -88,7 +90,7 @@ pub(super) struct Items {
     sweeps: Vec<Sweep>,
     swaps: Vec<Swap>,
     sightings: BTreeMap<(Generation, u64), Sighting>,
-    /// Which places were seen to exchange their items.
+    /// The swaps that were observed in change feeds.
     swapped: BTreeSet<(Generation, Index, [u64; 2])>,
 }
 
@@ -108,7 +110,7 @@ impl Items {
         }
     }
 
-    /// Gives the place of the operation on record.
+    /// Records the start of a removal, and returns its index.
     pub(super) fn taking(&mut self, from: End) -> usize {
         self.takes.push(Take {
             from,
@@ -121,7 +123,7 @@ impl Items {
         self.takes[place].fate = fate;
     }
 
-    /// Notes that items are removed, however many. Gives the place of the operation on record.
+    /// Records the start of a bulk removal, and returns its index.
     pub(super) fn sweeping(&mut self, is_one_change: bool) -> usize {
         self.sweeps.push(Sweep {
             is_one_change,
@@ -134,7 +136,7 @@ impl Items {
         self.sweeps[place].fate = fate;
     }
 
-    /// Notes that the items at two places are exchanged. Gives the place of the operation on record.
+    /// Records the start of a swap, and returns its index.
     pub(super) fn swapping(&mut self, places: [u64; 2]) -> usize {
         self.swaps.push(Swap {
             places,
@@ -147,16 +149,17 @@ impl Items {
         self.swaps[place].fate = fate;
     }
 
-    /// How many takes nobody knows the fate of.
+    /// Returns the number of removals with an unknown outcome.
     pub(super) fn unknown_takes(&self) -> usize {
         let takes = self.takes.iter();
         takes.filter(|take| take.fate == Fate::Unknown).count()
     }
 
-    /// Notes what who follows the changes was told at `version`.
+    /// Records a change that a feed reported at `version`.
     ///
     /// # Errors
-    /// Where an item comes or goes twice.
+    ///
+    /// Fails if an item is inserted or removed twice.
     pub(super) fn moved(&mut self, version: Version, moved: &Moved) -> Result<(), String> {
         let at = version.index;
         let is_same = match moved {
@@ -196,11 +199,12 @@ impl Items {
             return Ok(());
         }
         Err(format!(
-            "an item comes or goes once more at {version:?}: {moved:?}"
+            "an item was inserted or removed again at {version:?}: {moved:?}"
         ))
     }
 
-    /// Notes that an item goes. Gives whether nobody has seen it go otherwise.
+    /// Records the observed removal of an item. Returns `false` if it contradicts an earlier
+    /// observation.
     fn goes(&mut self, version: Version, item: u64, went: Went) -> bool {
         *self.sighting(version, item).went.get_or_insert(went) == went
     }
@@ -210,10 +214,11 @@ impl Items {
         self.sightings.entry(place).or_default()
     }
 
-    /// Whether all that was done, told and seen fits the contents in the end.
+    /// Checks that all operations and observed changes are consistent with the final `contents`.
     ///
     /// # Errors
-    /// What does not.
+    ///
+    /// Returns a description of the first inconsistency.
     pub(super) fn fit(&self, version: Version, contents: &[u64]) -> Result<(), String> {
         self.are_there(version, contents)?;
         self.are_in_order(version, contents)?;
@@ -230,21 +235,21 @@ impl Items {
         self.were_swapped_so()
     }
 
-    /// Each item that was put is there, or was taken.
+    /// Checks that each inserted item is either present or was removed.
     fn are_there(&self, version: Version, contents: &[u64]) -> Result<(), String> {
         let generation = version.generation;
         let present: BTreeSet<u64> = contents.iter().copied().collect();
         if present.len() < contents.len() {
-            return Err(format!("an item is there twice: {contents:?}"));
+            return Err(format!("an item is present twice: {contents:?}"));
         }
         for item in &present {
             let put = self.puts.get(item);
-            let put = put.ok_or_else(|| format!("item {item} is there and was put by nobody"))?;
+            let put = put.ok_or_else(|| format!("item {item} is present but was never inserted"))?;
             match put.fate {
-                Fate::Refused => return Err(format!("item {item} is there and was refused")),
+                Fate::Refused => return Err(format!("item {item} is present but its insertion was rejected")),
                 Fate::Done(at, ()) if at.generation != generation => {
                     return Err(format!(
-                        "item {item} is there and was put in a generation that was discarded"
+                        "item {item} is present but was inserted in a discarded generation"
                     ));
                 }
                 Fate::Unknown | Fate::Done(..) => {}
@@ -252,7 +257,7 @@ impl Items {
         }
         let taken: BTreeSet<u64> = self.taken_in(generation).map(|(_, item, _)| item).collect();
         if let Some(item) = taken.intersection(&present).next() {
-            return Err(format!("item {item} was taken and is there"));
+            return Err(format!("item {item} is present but was removed"));
         }
         let seen_to_go = self
             .sightings
@@ -274,8 +279,9 @@ impl Items {
         )
     }
 
-    /// Items that are gone, and nobody knows to have taken, went with others, or with an operation that nobody knows the fate
-    /// of: one with a take at most, any number with a sweep, at one place of the log.
+    /// Checks that every missing item without a known removal is explained by a bulk removal or by
+    /// an operation with an unknown outcome. An unknown single removal explains at most one item.
+    /// An unknown bulk removal explains any number of items at one log index.
     fn are_accounted_for(&self, generation: Generation, gone: &[u64]) -> Result<(), String> {
         let mut swept: BTreeMap<Index, u64> = BTreeMap::new();
         for (_, count, at) in self.swept_in(generation) {
@@ -308,14 +314,14 @@ impl Items {
             return Ok(());
         }
         Err(format!(
-            "items {gone:?} are gone, of which {unexplained} went with nothing that is known, and of {} takes alone it is not known \
-             what they took",
+            "items {gone:?} are missing, {unexplained} of them without a known removal, but only \
+             {} removals have an unknown outcome",
             self.unknown_takes()
         ))
     }
 
-    /// What one handle has put behind all others is in the order in which it was put, where nothing was exchanged, and was
-    /// acknowledged in it.
+    /// Checks that the items that one client appended are in insertion order, unless items were
+    /// swapped. Also checks that each client's insertions were acknowledged in order.
     fn are_in_order(&self, version: Version, contents: &[u64]) -> Result<(), String> {
         let mut last_of: BTreeMap<ClientId, u64> = BTreeMap::new();
         let is_exchanged = self.swaps.iter().any(|swap| swap.fate != Fate::Refused);
@@ -326,7 +332,7 @@ impl Items {
             if let Some(last) = last_of.insert(put.handle, *item)
                 && last > *item
             {
-                return Err(format!("{} has put {item} before {last}", put.handle));
+                return Err(format!("{} inserted {item} before {last}, but the items are in the opposite order", put.handle));
             }
         }
         let mut last_of: BTreeMap<ClientId, Index> = BTreeMap::new();
@@ -337,7 +343,8 @@ impl Items {
                 && last > at.index
             {
                 return Err(format!(
-                    "{} has put {item} after another, which was acknowledged at {last}, and it at {}",
+                    "{} inserted {item} after an item that was acknowledged at {last}, but \
+                     {item} was acknowledged at {}",
                     put.handle, at.index
                 ));
             }
@@ -345,7 +352,7 @@ impl Items {
         Ok(())
     }
 
-    /// What was taken in a generation: the operation, the item, and where.
+    /// Returns the successful removals in a generation, each with its item and log index.
     fn taken_in(&self, generation: Generation) -> impl Iterator<Item = (&Take, u64, Index)> {
         self.takes.iter().filter_map(move |take| match take.fate {
             Fate::Done(version, Some(item)) if version.generation == generation => {
@@ -355,7 +362,8 @@ impl Items {
         })
     }
 
-    /// What was swept in a generation: the operation, how many items, and where.
+    /// Returns the successful bulk removals in a generation, each with its item count and log
+    /// index.
     fn swept_in(&self, generation: Generation) -> impl Iterator<Item = (&Sweep, u64, Index)> {
         let sweeps = self.sweeps.iter();
         sweeps.filter_map(move |sweep| match sweep.fate {
@@ -366,12 +374,12 @@ impl Items {
         })
     }
 
-    /// Nothing is taken twice, nor anything that was not put before.
+    /// Checks that no item is removed twice or before its insertion.
     fn were_taken_once(&self, generation: Generation) -> Result<(), String> {
         let mut taken = BTreeSet::new();
         for (_, item, at) in self.taken_in(generation) {
             if !taken.insert(item) {
-                return Err(format!("item {item} was taken twice"));
+                return Err(format!("item {item} was removed twice"));
             }
             let put_before = match self.puts.get(&item).map(|put| put.fate) {
                 None | Some(Fate::Refused) => false,
@@ -382,14 +390,15 @@ impl Items {
             };
             if !put_before {
                 return Err(format!(
-                    "item {item} was taken at {at} and was not put before"
+                    "item {item} was removed at {at} without an earlier insertion"
                 ));
             }
         }
         Ok(())
     }
 
-    /// A reader that follows the changes sees what was acknowledged, at its version, and that it was taken from the right end.
+    /// Checks that change feeds report each acknowledged write at its version, and that items are
+    /// removed from the requested end.
     fn were_seen_so(&self, generation: Generation) -> Result<(), String> {
         let sighting = |item: u64| self.sightings.get(&(generation, item));
         for (item, put) in &self.puts {
@@ -405,7 +414,8 @@ impl Items {
             };
             if !is_right {
                 return Err(format!(
-                    "item {item} was seen to come at {came}: {:?}",
+                    "a feed reported the insertion of item {item} at {came}, but its outcome is \
+                     {:?}",
                     put.fate
                 ));
             }
@@ -421,7 +431,8 @@ impl Items {
             };
             if went.at != at || !is_from_there {
                 return Err(format!(
-                    "item {item} was taken at {at} as {:?} and seen to go at {}, as the first: {}, as the last: {}",
+                    "item {item} was removed at {at} from {:?}, but a feed reported its removal \
+                     at {} (first: {}, last: {})",
                     take.from, went.at, went.is_first, went.is_last
                 ));
             }
@@ -429,9 +440,9 @@ impl Items {
         Ok(())
     }
 
-    /// A writer that sweeps is told how many items the readers that follow the changes see go.
+    /// Checks that a bulk removal returns the number of items that change feeds report as removed.
     fn were_swept_so(&self, generation: Generation) -> Result<(), String> {
-        // What is done at one place of the log cannot be told apart.
+        // Operations at the same log index cannot be distinguished.
         if self.sweeps.iter().any(|it| it.fate == Fate::Unknown) {
             return Ok(());
         }
@@ -453,17 +464,18 @@ impl Items {
             match told.get(&at) {
                 Some(Some(told)) if *told != seen => {
                     return Err(format!(
-                        "{told} items went at {at}, and {seen} were seen to go"
+                        "{told} items were removed at {at}, but a feed reported {seen}"
                     ));
                 }
                 Some(_) => {}
-                None => return Err(format!("{seen} items were seen to go at {at}, by nobody")),
+                None => return Err(format!("a feed reported the removal of {seen} items at {at}, which no client \
+                     requested")),
             }
         }
         Ok(())
     }
 
-    /// A reader that follows the changes sees those exchanges that were asked for.
+    /// Checks that every swap in a change feed was requested.
     fn were_swapped_so(&self) -> Result<(), String> {
         let mut by_nobody = self.swapped.clone();
         let mut unknown = 0;
@@ -480,22 +492,24 @@ impl Items {
             return Ok(());
         }
         Err(format!(
-            "{by_nobody:?} were seen to be exchanged by nobody, where of {unknown} it is not known whether they were"
+            "no client requested the reported swaps {by_nobody:?}, and only {unknown} swaps have \
+             an unknown outcome"
         ))
     }
 
-    /// How many items were seen to go with others.
+    /// Returns the number of items that change feeds reported in bulk removals.
     pub(super) fn seen_to_be_swept(&self) -> usize {
         let swept = |it: &&Sighting| it.went.is_some_and(|went| went.is_swept);
         self.sightings.values().filter(swept).count()
     }
 
-    /// How many exchanges were seen.
+    /// Returns the number of swaps that change feeds reported.
     pub(super) fn seen_to_be_swapped(&self) -> usize {
         self.swapped.len()
     }
 
-    /// How many items were seen to go by somebody who follows the changes, and so checked for the end that they went from.
+    /// Returns the number of items whose removal a change feed reported, which allows checking the
+    /// end from which they were removed.
     pub(super) fn seen_to_go(&self) -> usize {
         let went = |sighting: &&Sighting| sighting.went.is_some();
         self.sightings.values().filter(went).count()
@@ -511,7 +525,8 @@ mod tests {
         Fate::Done(version(1, index), what)
     }
 
-    /// Items 1 to 3 of one handle, put at the indexes of their numbers.
+    /// Returns a history in which one client has appended the items 1 to 3 at the log indices 1 to
+    /// 3.
     fn three() -> Items {
         let mut items = Items::default();
         for item in 1..=3 {
@@ -626,7 +641,7 @@ mod tests {
             let fits = items.fit(version(1, 9), &[2, 3]);
             assert_eq!(fits.is_ok(), is_right, "{from:?} {at} {moved:?}");
         }
-        // Somebody was seen to take it, and nobody has.
+        // A feed reported a removal that no client performed.
         let mut items = three();
         items.moved(version(1, 4), &went(1, true, false)).unwrap();
         items.fit(version(1, 9), &[2, 3]).unwrap_err();
@@ -674,7 +689,7 @@ mod tests {
         items.fit(version(1, 9), &[1]).unwrap_err();
         sweep(&mut items, Fate::Unknown);
         items.fit(version(1, 9), &[1]).unwrap();
-        // One more went elsewhere, as with the take, and not a second one.
+        // The unknown single removal explains one more missing item, but not two.
         items.moved(version(1, 5), &went(1, true, true)).unwrap();
         items.fit(version(1, 9), &[]).unwrap();
         items.putting(4, ClientId(1), true);

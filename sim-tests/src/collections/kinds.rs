@@ -1,4 +1,4 @@
-//! What is done with each kind of collection.
+//! The random writes for each kind of collection.
 
 use futures_util::future::join_all;
 use rand_chacha::ChaCha8Rng;
@@ -16,18 +16,19 @@ use super::items::End;
 use super::slots::{Act, Seen, Slot, Slots};
 use super::world::{EVICTED, LOST_RACE};
 
-/// Keys of the map, and items of the set, that are written one by one.
+/// The number of map keys, and of set items, that are written individually.
 const KEYS: u64 = 3;
-/// Items above which more is taken than put.
+/// The length above which writes only remove items.
 const ITEMS: u64 = 20;
-/// Items that are removed at once, at most, where it is not all of them.
+/// The maximum number of items that a truncation removes.
 const SWEPT: u64 = 3;
-/// How many entries a queue has at most, where there is a limit.
+/// The capacity of a bounded queue.
 const CAPACITY: u64 = 8;
-/// Different priorities.
+/// The number of distinct priorities.
 const PRIORITIES: u64 = 5;
 
-/// What a conditional write gave, whether it was made or not.
+/// Converts the result of a conditional write into a write result whose output indicates whether
+/// the condition held.
 fn given<C, R, F>(exchanged: Exchanged<C, R, F>) -> Written<C, Result<R, F>> {
     let (version, output) = match exchanged? {
         Ok(Executed { version, output }) => (version, Ok(output)),
@@ -36,7 +37,7 @@ fn given<C, R, F>(exchanged: Exchanged<C, R, F>) -> Written<C, Result<R, F>> {
     Ok(Executed { version, output })
 }
 
-/// A kind of collection, as the applications use it.
+/// A kind of collection, with its workload.
 pub(super) trait Kind: Contents {
     const NAME: &'static str;
 
@@ -50,34 +51,35 @@ pub(super) trait Kind: Contents {
         config: CollectionConfig,
     ) -> Result<Reader<Self>, OpenError>;
 
-    /// Writes something, puts it on record, and gives its version where it was acknowledged.
+    /// Performs and records a random write. Returns its version if it was acknowledged.
     async fn write(
         handle: &Handle<Self>,
         writer: &Writer<Self>,
         rng: &mut ChaCha8Rng,
     ) -> Option<Version>;
 
-    /// The places that it has.
+    /// Returns the slots that are checked for linearizability.
     fn slots() -> &'static [Slot] {
         &[]
     }
 
-    /// What a place holds.
+    /// Returns the value of a slot.
     fn held(&self, slot: Slot) -> Option<u64> {
         let _ = slot;
         None
     }
 
-    /// Whether what was done with the places can be.
+    /// Validates the history of the slots.
     ///
     /// # Errors
-    /// What cannot.
+    ///
+    /// Returns a description of the first violation.
     fn judge(slots: &Slots) -> Result<(), String> {
         slots.are_linearizable()
     }
 }
 
-/// What a kind is called, in its id too, and how it is opened.
+/// Defines the name of a kind, which is also its store id, and the functions that open it.
 macro_rules! named {
     ($name:literal) => {
         const NAME: &'static str = $name;
@@ -104,27 +106,27 @@ macro_rules! named {
     };
 }
 
-/// A value, or none.
+/// Returns a random value or `None`.
 fn draw_value(rng: &mut ChaCha8Rng) -> Option<u64> {
     below(rng, 4).checked_sub(1)
 }
 
-/// Two keys or more of those that are written one by one, each once.
+/// Returns at least two distinct keys among those that are written individually.
 fn draw_keys(rng: &mut ChaCha8Rng) -> impl Iterator<Item = u64> + use<> {
     let without = below(rng, KEYS + 1);
     (0..KEYS).filter(move |key| *key != without)
 }
 
-/// What the operation gave that a ticket of a batch stands for.
+/// Returns the result of one operation of a batch.
 fn of_ticket<R: serde::de::DeserializeOwned>(results: &Results, ticket: &ResultIndex<R>) -> R {
     let result = results.get(ticket);
-    result.expect("a ticket is for an operation of its batch")
+    result.expect("the index belongs to this batch")
 }
 
-/// Finds what is seen of one operation in what a batch gave.
+/// Extracts the observation of one operation from the results of a batch.
 type Sees = Box<dyn Fn(&Results) -> Seen>;
 
-/// Operations of a batch on places, each with what is seen of it.
+/// A batch of operations on slots, with a way to extract the observation of each.
 struct Together<C: Contents> {
     batch: Batch<C>,
     acts: Vec<(Slot, Act)>,
@@ -160,7 +162,7 @@ impl<C: Kind> Together<C> {
     }
 }
 
-/// Notes what became of an operation on places that tells only how many of them it has changed.
+/// Records the outcome of an operation that only reports how many slots it changed.
 fn end_blindly<C: Kind>(
     handle: &Handle<C>,
     places: &[usize],
@@ -168,7 +170,7 @@ fn end_blindly<C: Kind>(
 ) -> Option<Version> {
     handle.end(places, result, |count| {
         if *count > places.len() as u64 {
-            let cause = format!("of {} places {count} were changed", places.len());
+            let cause = format!("an operation on {} slots changed {count}", places.len());
             handle.world().fail(cause);
         }
         vec![Seen::BLIND; places.len()]
@@ -266,7 +268,7 @@ impl Kind for Numbers {
     }
 }
 
-/// What a set held of an item.
+/// Converts the presence of a set item into an observation.
 const fn was_there(was_there: bool) -> Seen {
     Seen::held(if was_there { Some(0) } else { None })
 }
@@ -472,7 +474,7 @@ impl Kind for List {
                 handle.put(&items, &result)
             }
             3 => {
-                // At once, in the order in which they were called.
+                // Concurrent pushes are applied in the order in which they were called.
                 let pushes = (0..3).map(|_| async {
                     let item = handle.putting(true);
                     let result = writer.push_back(item).await;
@@ -530,7 +532,7 @@ impl Kind for Queue {
                 handle.swept(given_up, &result)
             }
             _ => {
-                // Where there are too many the first goes, which may be this one.
+                // A full queue evicts its first entry, which may be the new one.
                 let key = handle.putting(false);
                 let given_up = is_limited.then(|| handle.taking(End::First));
                 let result = writer.insert(priority, key, 0).await;

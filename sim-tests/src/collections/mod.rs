@@ -1,16 +1,16 @@
-//! Whole nodes that share collections: what each kind promises to writers, readers and those who follow
-//! changes.
+//! Scenarios in which full nodes share collections, to check each kind's guarantees for writers,
+//! readers and change feeds.
 //!
-//! | file | what it does |
+//! | Module | Purpose |
 //! | --- | --- |
-//! | `chaos` | the scenario: who takes part, what goes wrong, and how it ends |
-//! | `world` | what all of a run have in common: its time, its phase, what it finds |
-//! | `part` | one collection of a run, on all of its hosts |
-//! | `handle` | one collection on one host: what it does, follows and is told |
-//! | `kinds` | what is done with each kind of collection |
-//! | `contents` | contents as plain values, and what changes make of them |
-//! | `record` | what all hosts did with one collection, and saw of it |
-//! | `views`, `slots`, `items`, `follower` | kinds of things that are seen, and whether they can be |
+//! | `chaos` | The scenario: hosts, faults and final checks |
+//! | `world` | The time, phase and findings that a run shares |
+//! | `part` | The workload for one collection on all hosts |
+//! | `handle` | The client of one collection on one host |
+//! | `kinds` | The random writes for each kind of collection |
+//! | `contents` | Models of the collections, and the effect of changes on them |
+//! | `record` | The history of one collection |
+//! | `views`, `slots`, `items`, `follower` | The checkers for each kind of observation |
 
 mod chaos;
 mod contents;

@@ -1,4 +1,4 @@
-//! One collection of a run, on all of its hosts.
+//! The workload for one collection on all hosts of a run.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -13,9 +13,9 @@ use super::kinds::Kind;
 use super::record::{Record, is_fresh};
 use super::world::{SEEN_TO_GO, SWAPPED, SWEPT, TOOK_UNTOLD, World};
 
-/// A collection, whatever its kind.
+/// The workload for a collection of any kind.
 pub(super) trait Part {
-    /// Takes part on a host, until something is wrong.
+    /// Runs the client on a host until a check fails.
     fn live(
         &self,
         host: usize,
@@ -23,22 +23,24 @@ pub(super) trait Part {
         network: Network,
     ) -> LocalBoxFuture<'static, Result<(), String>>;
 
-    /// A step of the simulation is over.
+    /// Marks the end of a simulation step.
     fn tick(&self);
 
-    /// Whether all hosts have got something through and show the same.
+    /// Checks that all hosts have completed their final operations and have identical contents.
     ///
     /// # Errors
-    /// Why not, or not yet.
+    ///
+    /// Returns the reason why the hosts have not converged yet.
     fn is_settled(&self, hosts: usize) -> Result<(), String>;
 
-    /// Whether all that was seen can be, after the hosts have settled.
+    /// Validates all observations after the hosts have converged.
     ///
     /// # Errors
-    /// What cannot.
+    ///
+    /// Returns a description of the first violation.
     fn judge(&self) -> Result<(), String>;
 
-    /// What was seen, for who reads about the run.
+    /// Returns a summary for the report of the run.
     fn totals(&self) -> String;
 }
 
@@ -47,7 +49,7 @@ struct PartOf<C: Contents> {
     record: Rc<RefCell<Record<C>>>,
 }
 
-/// A collection of the kind `C`.
+/// Creates the workload for a collection of kind `C`.
 pub(super) fn part<C: Kind>(world: &World) -> Rc<dyn Part> {
     Rc::new(PartOf::<C> {
         world: world.clone(),
@@ -103,7 +105,7 @@ impl<C: Kind> Part for PartOf<C> {
         let record = self.record.borrow();
         let (versions, gone) = (record.views.len(), record.items.seen_to_go());
         format!(
-            "{}: {versions} versions seen, {gone} items seen to go",
+            "{}: {versions} versions and {gone} removals observed",
             C::NAME
         )
     }
@@ -113,13 +115,13 @@ fn is_settled<C: Contents>(record: &Record<C>, hosts: usize) -> Result<(), Strin
     if record.settled.len() < hosts {
         let settled: Vec<_> = record.settled.keys().collect();
         return Err(format!(
-            "only hosts {settled:?} of {hosts} got a write and a read through"
+            "only hosts {settled:?} of {hosts} completed a write and a read"
         ));
     }
     let mut first = None;
     for (host, settled) in &record.settled {
         let Some((version, contents)) = record.shown.get(host) else {
-            return Err(format!("host {host} shows nothing"));
+            return Err(format!("host {host} has not reported its contents"));
         };
         let (of, generation, all) = *first.get_or_insert((*host, settled.generation, contents));
         if settled.generation != generation || version.generation != generation {
@@ -131,7 +133,7 @@ fn is_settled<C: Contents>(record: &Record<C>, hosts: usize) -> Result<(), Strin
             .map_err(|error| format!("host {host}: {error}"))?;
         if contents != all {
             return Err(format!(
-                "hosts {of} and {host} show {all:?} and {contents:?}"
+                "hosts {of} and {host} have different contents: {all:?} and {contents:?}"
             ));
         }
     }
@@ -155,7 +157,7 @@ mod tests {
         record.shown.insert(0, (version(1, 5), contents.clone()));
         is_settled(&record, 1).unwrap();
         is_settled(&record, 2).unwrap_err();
-        // It was read through behind an entry without a command, of which nobody is told.
+        // The read covered an entry without a command, which does not change the version of a view.
         record.settled.insert(1, version(1, 7));
         is_settled(&record, 2).unwrap_err();
         for (shown, contents, is_right) in [

@@ -1,4 +1,4 @@
-//! What all hosts of a run did with one collection, and saw of it.
+//! The history of one collection: the operations and observations of all hosts.
 
 use std::collections::BTreeMap;
 
@@ -11,20 +11,21 @@ use super::slots::Slots;
 use super::views::Views;
 use super::world::reaches;
 
-/// How far each generation of a collection was acknowledged.
+/// The highest acknowledged index in each generation of a collection.
 pub(super) type Acknowledged = BTreeMap<Generation, Index>;
 
-/// A record of one collection.
+/// The history of one collection.
 pub(super) struct Record<C: Contents> {
     pub(super) views: Views<C::Plain>,
     pub(super) slots: Slots,
     pub(super) items: Items,
     pub(super) acknowledged: Acknowledged,
-    /// The same at the last step: hosts run one after the other, though their clocks show one time.
+    /// The value of `acknowledged` at the end of the previous step. Within a step, hosts run
+    /// sequentially although their clocks show the same time.
     pub(super) acknowledged_before: Acknowledged,
-    /// Up to where each host got a write and a read through in the end.
+    /// The version of each host's final strong read.
     pub(super) settled: BTreeMap<usize, Version>,
-    /// What each host shows in the end.
+    /// The final contents that each host has reported.
     pub(super) shown: BTreeMap<usize, (Version, C::Plain)>,
 }
 
@@ -43,7 +44,7 @@ impl<C: Contents> Default for Record<C> {
 }
 
 impl<C: Contents> Record<C> {
-    /// A step of the simulation is over.
+    /// Marks the end of a simulation step.
     pub(super) fn tick(&mut self) {
         self.acknowledged_before.clone_from(&self.acknowledged);
     }
@@ -53,7 +54,7 @@ impl<C: Contents> Record<C> {
         *index = version.index.max(*index);
     }
 
-    /// Notes what a view shows.
+    /// Checks and records the contents of a view.
     pub(super) fn look(&mut self, view: &View<C>) -> Result<(), String> {
         view.look()?;
         match view.version() {
@@ -63,7 +64,7 @@ impl<C: Contents> Record<C> {
     }
 }
 
-/// Whether what is seen at `version` has all that was acknowledged in its generation.
+/// Checks that `version` includes every write that was acknowledged in its generation.
 pub(super) fn is_fresh(version: Version, acknowledged: &Acknowledged) -> Result<(), String> {
     let behind = acknowledged.iter().find(|(generation, index)| {
         let acknowledged = Version {
@@ -75,12 +76,12 @@ pub(super) fn is_fresh(version: Version, acknowledged: &Acknowledged) -> Result<
     match behind {
         None => Ok(()),
         Some((_, index)) => Err(format!(
-            "{version:?} is shown, and {index} was acknowledged before it was asked for"
+            "a read returned {version:?}, but {index} was acknowledged before the read began"
         )),
     }
 }
 
-/// The version of so many entries of a generation, for tests.
+/// Returns the version at `index` of a numbered generation, for tests.
 #[cfg(test)]
 pub(super) fn version(generation: u8, index: u64) -> Version {
     Version {

@@ -1,5 +1,5 @@
-//! Places that hold a value or none: keys of a map, items of a set, a cell, a decision. What clients saw of each must be
-//! linearizable.
+//! The linearizability checker for slots. A slot holds an optional value, and models a map key, a
+//! set item, a cell or a write-once value.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,40 +8,40 @@ use smalti_sim::history::{ClientId, History};
 use smalti_sim::linearizability::{CheckResult, Checker, Model};
 use smalti_sim::time::SimTime;
 
-/// Names a place in its collection.
+/// Identifies a slot within its collection.
 pub(super) type Slot = u64;
 
-/// What is done with a place, which holds nothing at first.
+/// An operation on a slot, which is initially empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Act {
     Read,
-    /// Puts a value, or none.
+    /// Sets or clears the value, and returns the previous value.
     Write(Option<u64>),
-    /// The same, by who is not told what was there.
+    /// Sets or clears the value without returning the previous value (a blind write).
     Put(Option<u64>),
-    /// Puts the second where it holds the first.
+    /// Sets the second value if the slot holds the first (compare-and-swap).
     Exchange(Option<u64>, Option<u64>),
 }
 
-/// What is seen of it.
+/// The result of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Seen {
-    /// What the place held before.
+    /// The previous value of the slot.
     pub(super) held: Option<u64>,
-    /// Whether it was done: an exchange may not have been.
+    /// Whether the operation took effect. Only an exchange can fail.
     pub(super) done: bool,
 }
 
 impl Seen {
-    /// It was done, and nothing is known of what was held.
+    /// The result of a blind write, which reveals nothing about the previous value.
     pub(super) const BLIND: Self = Self::held(None);
 
-    /// It was done where this was held.
+    /// Returns the result of a successful operation that found `held`.
     pub(super) const fn held(held: Option<u64>) -> Self {
         Self { held, done: true }
     }
 
-    /// An exchange has found what it expected, or something else.
+    /// Converts the result of an exchange.
     pub(super) const fn exchanged(result: Result<Option<u64>, Option<u64>>) -> Self {
         match result {
             Ok(held) => Self { held, done: true },
@@ -51,7 +51,7 @@ impl Seen {
 }
 
 impl Act {
-    /// What is seen, and what the place holds then.
+    /// Returns the result of the operation and the new value of the slot.
     fn on(self, held: Option<u64>) -> (Seen, Option<u64>) {
         match self {
             Self::Read => (Seen::held(held), held),
@@ -62,7 +62,7 @@ impl Act {
         }
     }
 
-    /// What it may put.
+    /// Returns the value that the operation may write, or `None` for a read.
     const fn puts(self) -> Option<Option<u64>> {
         match self {
             Self::Read => None,
@@ -71,7 +71,7 @@ impl Act {
     }
 }
 
-/// A place, for the checker.
+/// The sequential model of a slot for the linearizability checker.
 #[derive(Clone, Copy, Debug)]
 struct Sequential;
 
@@ -103,8 +103,8 @@ impl Model for Sequential {
         *act == Act::Read || output.is_some_and(|seen| !seen.done)
     }
 
-    /// What was seen tells what was held right before: an act that puts something else cannot have been what made it
-    /// possible.
+    /// A result reveals the immediately preceding value, so an operation that writes a different
+    /// value cannot have enabled it.
     fn can_matter(
         &self,
         (_, unknown): &(Slot, Act),
@@ -119,11 +119,11 @@ impl Model for Sequential {
     }
 }
 
-/// All that was done with the places of one collection.
+/// The history of all operations on the slots of one collection.
 #[derive(Default)]
 pub(super) struct Slots {
     operations: Vec<Operation>,
-    /// The generation that each recovered one goes on from.
+    /// The parent of each recovered generation.
     parents: BTreeMap<Generation, Generation>,
 }
 
@@ -136,20 +136,20 @@ struct Operation {
 
 #[derive(Clone, Copy)]
 enum End {
-    /// Nobody knows, yet or ever.
+    /// The operation is pending, or its outcome is unknown.
     Unknown,
-    /// It took effect in this generation of the collection.
+    /// The operation took effect in `generation`.
     Returned {
         seen: Seen,
         at: SimTime,
         generation: Generation,
     },
-    /// It has had no effect, and never will.
+    /// The operation has had no effect and never will.
     Failed,
 }
 
 impl Slots {
-    /// Notes that an operation begins, and gives its place on record.
+    /// Records the start of an operation, and returns its index.
     pub(super) fn called(&mut self, client: ClientId, access: (Slot, Act), now: SimTime) -> usize {
         self.operations.push(Operation {
             client,
@@ -178,22 +178,25 @@ impl Slots {
         self.operations[place].end = End::Failed;
     }
 
-    /// Notes that `generation` goes on from what was left of `parent`.
+    /// Records that `generation` was recovered from `parent`.
     pub(super) fn recovered(&mut self, generation: Generation, parent: Generation) {
         self.parents.insert(generation, parent);
     }
 
-    /// Whether `generation` goes on from `ancestor`, over others in between or not.
+    /// Returns whether `generation` was recovered from `ancestor`, directly or indirectly.
     fn descends(&self, generation: Generation, ancestor: Generation) -> bool {
         let parent = |of: &&Generation| self.parents.get(of);
         std::iter::successors(self.parents.get(&generation), parent).any(|it| *it == ancestor)
     }
 
-    /// The history of each generation is linearizable. An operation whose outcome is unknown may belong to any. A generation that was
-    /// recovered may have the writes of those that it goes on from, or have lost them.
+    /// Checks that the history of each generation is linearizable.
+    ///
+    /// An operation with an unknown outcome may belong to any generation. A recovered generation
+    /// may have inherited or lost each write of its ancestors.
     ///
     /// # Errors
-    /// What cannot be.
+    ///
+    /// Returns a description of the first violation.
     pub(super) fn are_linearizable(&self) -> Result<(), String> {
         for generation in self.generations() {
             let mut history = History::new();
@@ -227,10 +230,12 @@ impl Slots {
         Ok(())
     }
 
-    /// Of those who write a decision, one at most wins in each generation, and all others are told what it has written.
+    /// Checks that at most one write of a write-once value succeeds in each generation, and that
+    /// all other writers observe the winning value.
     ///
     /// # Errors
-    /// What cannot be.
+    ///
+    /// Returns a description of the first violation.
     pub(super) fn are_decided_once(&self) -> Result<(), String> {
         for generation in self.generations() {
             let mut decided: Option<u64> = None;
@@ -253,7 +258,7 @@ impl Slots {
                 winners += u32::from(seen.done);
                 let told = if seen.done { Some(written) } else { seen.held };
                 let Some(told) = told else {
-                    return Err(format!("who wrote {written} has lost to nobody"));
+                    return Err(format!("the write of {written} failed although the value was not set"));
                 };
                 let first = *decided.get_or_insert(told);
                 if first != told || winners > 1 {
@@ -285,7 +290,8 @@ mod tests {
         Generation(Digest::from_bytes([n; 32]))
     }
 
-    /// One operation after the other, each by a client of its own; `None` where nobody knows what became of it.
+    /// Returns a history of sequential operations, each by a different client. `None` stands for an
+    /// unknown outcome.
     fn slots(operations: &[(Act, Option<Seen>)]) -> Slots {
         let mut slots = Slots::default();
         for (number, (act, seen)) in (0_u32..).zip(operations) {

@@ -1,11 +1,11 @@
-//! Contents by version: hosts that have come equally far have the same.
+//! Checks that all hosts have identical contents at the same version.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
 use smalti_core::groups::{Generation, Index, Version};
 
-/// The contents that anybody has shown.
+/// The contents that were first observed at each version.
 pub(super) struct Views<T>(BTreeMap<(Generation, Index), T>);
 
 impl<T> Default for Views<T> {
@@ -15,10 +15,11 @@ impl<T> Default for Views<T> {
 }
 
 impl<T: Clone + PartialEq + Debug> Views<T> {
-    /// Notes what somebody has at a version.
+    /// Records the contents that a host has at `version`.
     ///
     /// # Errors
-    /// Where somebody else has had other contents there.
+    ///
+    /// Fails if different contents have been observed at that version.
     pub(super) fn note(&mut self, version: Version, contents: &T) -> Result<(), String> {
         let place = (version.generation, version.index);
         let first = self.0.entry(place).or_insert_with(|| contents.clone());
@@ -26,11 +27,11 @@ impl<T: Clone + PartialEq + Debug> Views<T> {
             return Ok(());
         }
         Err(format!(
-            "at {version:?} one has {first:?} and another {contents:?}"
+            "different contents at {version:?}: {first:?} and {contents:?}"
         ))
     }
 
-    /// How many versions were seen.
+    /// Returns the number of observed versions.
     pub(super) fn len(&self) -> usize {
         self.0.len()
     }

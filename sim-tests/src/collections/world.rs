@@ -1,4 +1,4 @@
-//! What all collections and hosts of a run have in common.
+//! The state that all collections and hosts of a run share.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -16,20 +16,20 @@ use crate::cluster::Findings;
 
 pub(super) const DURABLE: &str = "the collections were durable";
 pub(super) const VOLATILE: &str = "the collections were in memory";
-pub(super) const GUARDED: &str = "only those might write who knew a secret";
-pub(super) const UNKNOWN: &str = "nobody knows what became of a write";
-pub(super) const OUT_OF_BOUNDS: &str = "a write was asked for at a place that was not there";
+pub(super) const GUARDED: &str = "writing required a secret";
+pub(super) const UNKNOWN: &str = "a write had an unknown outcome";
+pub(super) const OUT_OF_BOUNDS: &str = "a write used an index that was out of bounds";
 pub(super) const DISCARDED: &str = "two generations met, and one was discarded";
-pub(super) const RECOVERED: &str = "a collection went on from what was left of it";
-pub(super) const SNAPSHOT: &str = "a snapshot took the place of what was not applied";
-pub(super) const LAGGED: &str = "changes were missed by one who followed them";
-pub(super) const LAGGED_LIVE: &str = "changes were missed by one who was level with them";
-pub(super) const LOST_RACE: &str = "somebody lost the race for a decision";
-pub(super) const TOOK_UNTOLD: &str = "somebody took an item and was not told which";
-pub(super) const SEEN_TO_GO: &str = "an item was seen to go";
-pub(super) const SWEPT: &str = "items were seen to go at once";
-pub(super) const SWAPPED: &str = "items were seen to be exchanged";
-pub(super) const EVICTED: &str = "an entry was given up for the capacity of a queue";
+pub(super) const RECOVERED: &str = "a collection was recovered from its surviving state";
+pub(super) const SNAPSHOT: &str = "a replica was restored from a snapshot";
+pub(super) const LAGGED: &str = "a change feed lagged";
+pub(super) const LAGGED_LIVE: &str = "a change feed lagged after it had caught up";
+pub(super) const LOST_RACE: &str = "a writer lost the race for a write-once value";
+pub(super) const TOOK_UNTOLD: &str = "a removal had an unknown outcome";
+pub(super) const SEEN_TO_GO: &str = "a change feed reported a removal";
+pub(super) const SWEPT: &str = "a change feed reported a bulk removal";
+pub(super) const SWAPPED: &str = "a change feed reported a swap";
+pub(super) const EVICTED: &str = "a full queue evicted an entry";
 
 pub(super) const RARE_STATES: &[&str] = &[
     DURABLE,
@@ -49,21 +49,21 @@ pub(super) const RARE_STATES: &[&str] = &[
     EVICTED,
 ];
 
-/// What a run asks of its collections.
+/// The collection and workload settings of a run.
 #[derive(Clone, Debug)]
 pub(super) struct Setting {
     pub(super) config: ConsensusConfig,
     pub(super) storage: Storage,
-    /// So many hosts write, the first; the others read.
+    /// The number of writing hosts, which have the lowest indices. The other hosts only read.
     pub(super) writers: usize,
-    /// What those that write know, where members ask for it; those that read know its verifier.
+    /// The secret that writers must know, if any. Readers only know its verifier.
     pub(super) write_secret: Option<WriteKey>,
     /// The mean time between two operations of a host.
     pub(super) pace: Duration,
     pub(super) command_timeout: Duration,
-    /// Whether items of a `Vec` are exchanged: what one handle puts behind all others is in no order then.
+    /// Whether items of a `Vec` are swapped. If so, the order of appended items cannot be checked.
     pub(super) swaps: bool,
-    /// Whether queues are limited now and then: a writer that puts something may take something then.
+    /// Whether queues are sometimes bounded. If so, an insertion can evict an entry.
     pub(super) capacities: bool,
 }
 
@@ -81,16 +81,16 @@ impl Setting {
     }
 }
 
-/// How far a run is.
+/// The phase of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// Applications do what they like.
+    /// Applications perform random operations.
     Work,
-    /// Each is to get one write and one strong read through, and then shows what it has.
+    /// Each application must complete one write and one strong read, and then reports its contents.
     Settle,
 }
 
-/// How many writes and strong reads came to what.
+/// The number of writes by outcome, and the number of strong reads.
 #[derive(Default)]
 struct Tally {
     acknowledged: u64,
@@ -99,7 +99,7 @@ struct Tally {
     reads: u64,
 }
 
-/// A clone is the same.
+/// The shared state of a run. Clones refer to the same state.
 #[derive(Clone)]
 pub(super) struct World(Rc<Inner>);
 
@@ -138,7 +138,8 @@ impl World {
         &self.0.streams
     }
 
-    /// Told at each step what time it is in the run: hosts' clocks drift.
+    /// Sets the simulation time. The script calls this at every step, because the hosts' clocks
+    /// drift.
     pub(super) fn tick(&self, elapsed: Duration) {
         self.0.now.set(SimTime::ZERO + elapsed);
     }
@@ -155,14 +156,14 @@ impl World {
         self.0.phase.send_replace(Phase::Settle);
     }
 
-    /// A host begins a life.
+    /// Returns the client id for a new boot of a host.
     pub(super) fn begin_life(&self) -> ClientId {
         let life = self.0.lives.get() + 1;
         self.0.lives.set(life);
         ClientId(life)
     }
 
-    /// A number that there was not before; each is greater than those before it.
+    /// Returns a unique number that is greater than all previous ones.
     pub(super) fn number(&self) -> u64 {
         let number = self.0.numbers.get() + 1;
         self.0.numbers.set(number);
@@ -173,7 +174,7 @@ impl World {
         self.0.findings.reach(state);
     }
 
-    /// Takes note of what must not be, unless something was before it.
+    /// Records a failure. Only the first failure is retained.
     pub(super) fn fail(&self, cause: String) {
         self.0.failure.borrow_mut().get_or_insert(cause);
     }
@@ -182,7 +183,7 @@ impl World {
         self.0.failure.borrow().clone()
     }
 
-    /// What is known of a write that has ended.
+    /// Classifies and counts the result of a write.
     pub(super) fn fate<C, T>(&self, result: &Result<Executed<T>, WriteError<C>>) -> Fate<()> {
         let mut tally = self.0.tally.borrow_mut();
         match result {
@@ -203,19 +204,20 @@ impl World {
         }
     }
 
-    /// Whether an error says that nothing was done. One that there is no reason for is a finding.
+    /// Returns whether `error` guarantees that the write had no effect. Records a failure if the
+    /// error is unexpected.
     fn check<C>(&self, error: &WriteError<C>) -> bool {
         match error {
             WriteError::OutOfBounds(_) => self.reach(OUT_OF_BOUNDS),
-            WriteError::Schema(_) => self.fail(format!("all have one type: {error}")),
+            WriteError::Schema(_) => self.fail(format!("schema error although all hosts use the same type: {error}")),
             WriteError::Command(command) => match **command {
                 CommandError::Refused(_)
                 | CommandError::Undecodable(_)
                 | CommandError::Unencodable { .. }
-                | CommandError::TooLong { .. } => self.fail(format!("a write: {error}")),
+                | CommandError::TooLong { .. } => self.fail(format!("a write failed unexpectedly: {error}")),
                 _ => {}
             },
-            _ => self.fail(format!("a new error: {error}")),
+            _ => self.fail(format!("unknown kind of error: {error}")),
         }
         error.is_rejected()
     }
@@ -227,7 +229,7 @@ impl World {
     pub(super) fn totals(&self) -> String {
         let tally = self.0.tally.borrow();
         format!(
-            "{} writes acknowledged, {} refused, {} unknown, {} strong reads, {} lives of hosts",
+            "{} writes acknowledged, {} rejected, {} unknown, {} strong reads, {} host boots",
             tally.acknowledged,
             tally.refused,
             tally.unknown,
@@ -237,7 +239,8 @@ impl World {
     }
 }
 
-/// Whether all up to `version` is in what is seen at `now`, where the two can be compared at all.
+/// Returns whether `now` includes `version`. Versions of different generations cannot be compared,
+/// so the result is then `true`.
 pub(super) fn reaches(now: Version, version: Version) -> bool {
     now.generation != version.generation || now.index >= version.index
 }

@@ -257,7 +257,8 @@ impl Run {
             .await;
     }
 
-    /// Checks that no worker idles while both dispatchers have a backlog, and that they share fairly.
+    /// Checks that no worker idles while both dispatchers have a backlog, and that they share
+    /// fairly.
     async fn check_utilization(&self, control: &Control) {
         self.ledger.lock().started = Default::default();
         let mut busy_at = [control.elapsed(); HOSTS.len()];

@@ -13,7 +13,7 @@ use super::app::{Board, Keys};
 use super::operator::Remedy;
 use super::setup::{APP, Setup};
 
-/// How often the checker looks at the replicas while it waits.
+/// The interval at which the checker polls the replicas while it waits.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A deployment under test, as the script sees it.

@@ -38,7 +38,7 @@ pub enum Operation {
     RollingUpdate,
     /// Replaces one replica at a time, starting with the new one.
     SurgeUpdate,
-    /// Replaces all replicas at once, starting with the new ones.
+    /// Replaces all replicas simultaneously, starting with the new ones.
     BlueGreenUpdate,
     /// Scales to at least three replicas.
     Scale(usize),

@@ -19,7 +19,7 @@ pub(super) const SEEDS: &str = "seed";
 /// The maximum delay between the orchestrator's order and the start of a process.
 pub(super) const START_DELAY: Duration = Duration::from_millis(500);
 
-/// How the nodes find each other.
+/// The way in which the nodes discover each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Layout {
     /// One DNS name that resolves to all replicas.
@@ -39,7 +39,7 @@ pub enum Layout {
 /// The configuration of a deployment under test.
 #[derive(Clone, Debug)]
 pub struct Setup {
-    /// How the nodes find each other.
+    /// The way in which the nodes discover each other.
     pub layout: Layout,
     /// The number of replicas of the first start.
     pub replicas: usize,

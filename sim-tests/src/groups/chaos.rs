@@ -1,10 +1,14 @@
-//! `groups-chaos`: a group of nodes under faults of network, clocks, processes and disks; what it acknowledges stays,
-//! what it shows is linearizable, and it goes on once it can.
+//! `groups-chaos`: a group runs under network, clock, process and disk faults. Acknowledged writes
+//! must survive, histories must be linearizable, and the group must become available again when it
+//! can.
 //!
-//! Hosts crash, majorities at once too: those of a durable group come back with what was durable, those of one in memory
-//! as other members, so that what is left of it has to be recovered. Disks lose and tear what was not synced, fail, fill up
-//! and are slow; the group stops on such a host, and goes on when the host is started again.
-//! In a part of the runs members let in only those that have a ticket, and tickets expire.
+//! Hosts crash, sometimes a majority simultaneously. Members of a durable group restart with their
+//! durable state. Members of an in-memory group return as new members, so the group must be
+//! recovered from the surviving state.
+//!
+//! Disks lose or tear unsynced writes, fail, fill up and slow down. The group stops on a host whose
+//! disk has failed, and resumes there when the host is restarted. In some runs, members require
+//! tickets, which expire.
 
 use std::time::Duration;
 
@@ -28,7 +32,7 @@ const HOSTS: Nodes = Nodes {
     max: 7,
 };
 
-/// How long things go wrong.
+/// The duration of the fault phase.
 const TROUBLE: Duration = Duration::from_secs(40);
 
 impl Scenario for Chaos {
@@ -37,7 +41,7 @@ impl Scenario for Chaos {
     }
 
     fn description(&self) -> &'static str {
-        "nodes in a group keep what they acknowledged, show one history, and go on when they can"
+        "a group retains acknowledged writes, is linearizable, and becomes available after faults"
     }
 
     fn nodes(&self) -> Nodes {
@@ -83,7 +87,7 @@ impl Scenario for Chaos {
         if plan.slow_nodes.is_some() {
             findings.reach(rare::SLOW_NODE);
         }
-        // Settings that may lose writes are drawn too, and generations are judged one by one.
+        // Some generated settings permit losing writes, so each generation is checked separately.
         let mut simulation = troubled(seed, hosts, setting, TROUBLE, |_| Ok(()), &findings)
             .faults(plan)
             .faults_until(TROUBLE);
@@ -98,7 +102,7 @@ impl Scenario for Chaos {
     }
 }
 
-/// How members catch up.
+/// Randomizes the catch-up settings.
 pub(crate) fn draw_sync(config: &mut ConsensusConfig, streams: &Streams) {
     let rng = &mut streams.stream("catching up");
     config.fetch_batch_size = [3, 64, 512, 2_000][below(rng, 4) as usize];
@@ -111,7 +115,7 @@ fn draw_setting(streams: &Streams) -> Setting {
         .with_snapshot_interval([8, 64, 16_384][below(rng, 3) as usize])
         .with_log_window([4, 64, 16_384][below(rng, 3) as usize]);
     if chance(rng, 500_000) {
-        // The same proportions, twice as fast: more happens within a run.
+        // Halve all timeouts, so that more happens within a run.
         config.heartbeat_interval /= 2;
         config.heartbeat_jitter /= 2;
         config.election_timeout /= 2;
@@ -139,7 +143,8 @@ fn draw_setting(streams: &Streams) -> Setting {
     }
 }
 
-/// How long tickets count, if members have to have any: down to times that clocks differ by.
+/// Returns the ticket lifetime if members require tickets. The shortest lifetimes are comparable to
+/// the clock skew.
 fn draw_tickets(streams: &Streams) -> Option<Duration> {
     let rng = &mut streams.stream("tickets");
     chance(rng, 250_000).then(|| between(rng, Duration::from_secs(6), Duration::from_secs(60)))

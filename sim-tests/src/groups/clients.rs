@@ -1,4 +1,4 @@
-//! Applications that use the group.
+//! The client applications that use the group.
 
 use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;
@@ -29,13 +29,13 @@ use super::record::{Counts, Record};
 use super::registers::{Answer, Change, Contents, Registers};
 use crate::cluster::Findings;
 
-/// Registers that are used.
+/// The number of registers.
 const KEYS: u64 = 3;
 
-/// How often a host that has come to rest shows what it has.
+/// The interval at which a host reports its status and, after the workload, its state.
 const SHOWS_EVERY: Duration = Duration::from_millis(500);
 
-/// What a run asks of its group.
+/// The group and workload settings of a run.
 #[derive(Clone, Debug)]
 pub(super) struct Setting {
     pub(super) config: ConsensusConfig,
@@ -43,38 +43,39 @@ pub(super) struct Setting {
     /// The mean time between two operations of a host.
     pub(super) pace: Duration,
     pub(super) command_timeout: Duration,
-    /// Operators have a group that has lost its quorum go on from what is left, after so long at most.
+    /// The maximum delay before an operator forces the recovery of a group that has lost its
+    /// quorum, or `None` if there is no operator.
     pub(super) operators: Option<Duration>,
-    /// Members let in only those that have a ticket, which expires after so long.
+    /// The lifetime of the tickets that members require, or `None` if they require no tickets.
     pub(super) tickets: Option<Duration>,
 }
 
 impl Setting {
-    /// The same, with a rule that all members break.
+    /// Sets the deliberate bug that all members have.
     pub(super) fn with_mutant(mut self, mutant: Option<smalti_base::Mutant>) -> Self {
         self.config.mutant = mutant;
         self
     }
 }
 
-/// How far a run is.
+/// The phase of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Phase {
-    /// Clients do what they like.
+    /// Clients perform random operations.
     Work,
-    /// Each host is to get one change and one strong read through, and then shows what it has.
+    /// Each host must complete one write and one strong read, and then reports its state.
     Settle,
 }
 
-/// All clients of a run, and what they have seen. A clone is the same.
+/// All clients of a run and their observations. Clones share their state.
 #[derive(Clone)]
 pub(super) struct Clients {
     record: Rc<RefCell<Record>>,
-    /// Why the group does nothing any more on a host, in its present life.
+    /// The reason why the group has stopped on each host since the host's last boot.
     stopped: Rc<RefCell<BTreeMap<usize, String>>>,
-    /// Where each host stands, not long ago.
+    /// The most recently reported status of each host.
     statuses: Rc<RefCell<BTreeMap<usize, GroupStatus>>>,
-    /// Operators say everywhere that the group is to go on from what is left.
+    /// Instructs every host to force a recovery.
     orders: watch::Sender<()>,
     lives: Rc<RefCell<u32>>,
     phase: watch::Sender<Phase>,
@@ -98,7 +99,8 @@ impl Clients {
         }
     }
 
-    /// Told at each step what time it is in the run: hosts' clocks drift.
+    /// Sets the simulation time. The script calls this at every step, because the hosts' clocks
+    /// drift.
     pub(super) fn tick(&self, elapsed: Duration) {
         self.record().now = SimTime::ZERO + elapsed;
     }
@@ -107,18 +109,18 @@ impl Clients {
         self.phase.send_replace(Phase::Settle);
     }
 
-    /// Why the group does nothing any more on a host.
+    /// Returns the reason why the group has stopped on `host`, if it has.
     pub(super) fn stopped(&self, host: usize) -> Option<String> {
         self.stopped.borrow().get(&host).cloned()
     }
 
-    /// Has the group go on from what is left.
+    /// Forces a recovery on all hosts.
     pub(super) fn order(&self) {
         self.orders.send_replace(());
     }
 
-    /// Whether a generation of the group has lost its quorum, and nothing is left of any on all of these hosts: their members have
-    /// nothing of a log, and cannot know that nobody else has.
+    /// Returns whether a generation has lost its quorum and none of the `hosts` hosts has a log.
+    /// The members then cannot know that no other node has a log either.
     pub(super) fn has_nothing_left(&self, hosts: usize) -> bool {
         let statuses = self.statuses.borrow();
         let mut all = statuses.values();
@@ -127,21 +129,23 @@ impl Clients {
             && all.all(|it| it.last.index == Index::ZERO)
     }
 
-    /// Whether a crash of one host takes nothing along: another one has what was acknowledged, if anything was.
+    /// Returns whether one host can crash without data loss, because another host is online or no
+    /// write has been acknowledged.
     pub(super) fn is_shared(&self) -> bool {
         let statuses = self.statuses.borrow();
         let online = statuses.values().filter(|status| status.is_online);
         online.count() > 1 || !self.record().has_acknowledged()
     }
 
-    /// Where all hosts stand.
+    /// Describes the status of all hosts.
     pub(super) fn describe(&self) -> String {
         let statuses = self.statuses.borrow();
         let statuses = statuses.iter().map(|(host, status)| {
             let generation = status.generation.map(|it| it.to_string());
             let stalled = status.quorum_lost.as_ref().map(|missing| missing.len());
             format!(
-                "host {host} {:?} of {} in {}, last {}, commit {}, applied {}, {} voters, leader {}, stalled {stalled:?}",
+                "host {host} {:?} of {} in {}, last {}, commit {}, applied {}, {} voters, leader \
+                 {}, unreachable voters {stalled:?}",
                 status.role,
                 generation.unwrap_or_default(),
                 status.term,
@@ -155,39 +159,40 @@ impl Clients {
         statuses.collect::<Vec<_>>().join("; ")
     }
 
-    /// How many generations the group has had.
+    /// Returns the number of generations that the group has had.
     pub(super) fn generations_count(&self) -> usize {
         self.record().generations.count()
     }
 
-    /// Why not all of these hosts have come to rest and show the same; `None` where they do.
+    /// Returns the reason why the `hosts` hosts have not converged, or `None` if they have.
     pub(super) fn differs(&self, hosts: usize) -> Option<String> {
         self.record().differs(hosts)
     }
 
-    /// What is wrong already.
+    /// Returns the first failure that has been recorded.
     pub(super) fn failure(&self) -> Option<String> {
         self.record().failure().cloned()
     }
 
-    /// Whether all that was seen can be, after the hosts have come to rest.
+    /// Validates all observations after the hosts have converged.
     ///
     /// # Errors
-    /// What cannot.
+    ///
+    /// Returns a description of the first violation.
     pub(super) fn judge(&self) -> Result<Counts, String> {
         self.record().judge()
     }
 
     pub(super) fn totals(&self) -> String {
         let lives = self.lives.borrow();
-        format!("{}, {lives} lives of hosts", self.record().totals())
+        format!("{}, {lives} host boots", self.record().totals())
     }
 
     fn record(&self) -> RefMut<'_, Record> {
         self.record.borrow_mut()
     }
 
-    /// The application of a host.
+    /// Runs the application of a host.
     pub(super) async fn live(
         self,
         host: usize,
@@ -229,7 +234,7 @@ impl Clients {
             rng: Streams::new(self.seed).stream(&format!("operator {life}")),
             generation_changes: 0,
         };
-        // What happened is noted before anything else is done.
+        // The listener is polled first, so that events are recorded before the client continues.
         let why = smalti_core::select! {
             why = listener.listen(events) => why,
             () = client.run() => Stopped::ShutDown,
@@ -256,7 +261,8 @@ impl Clients {
             .await
     }
 
-    /// What a failed disk holds is not known, so the group must not be joined again in the same life.
+    /// Checks that joining again fails until the host restarts, because the contents of a failed
+    /// disk are unknown.
     async fn join_again(&self, host: usize, network: &Network) {
         match self.join(network).await {
             Err(JoinError::Storage { .. }) => self.findings.reach(rare::REFUSED),
@@ -267,19 +273,19 @@ impl Clients {
         }
     }
 
-    /// Waits to be started again.
+    /// Records why the group has stopped, and waits for the host to be restarted.
     async fn stop(&self, host: usize, why: String) -> AppResult {
         self.stopped.borrow_mut().insert(host, why);
         std::future::pending().await
     }
 }
 
-/// What signs the tickets of all hosts.
+/// Returns the key that signs the tickets of all hosts.
 fn ticket_key() -> SigningKey {
     SigningKey::ed_dsa(SecretKey::from("tickets"))
 }
 
-/// Gives the node a ticket, and another each time before it expires.
+/// Issues a ticket to the node, and renews it before each expiry.
 async fn renew_ticket(network: &Network, lifetime: Duration) -> Result<(), RenewalError> {
     let (clock, local) = (network.clock(), network.local().id());
     let renewed = network.discovery().renew_ticket(move || {
@@ -290,18 +296,19 @@ async fn renew_ticket(network: &Network, lifetime: Duration) -> Result<(), Renew
     renewed.await
 }
 
-/// Notes what a host is told of its group.
+/// Records the group events of a host.
 struct Listener {
     clients: Clients,
     group: Group<Registers>,
     host: usize,
     rng: ChaCha8Rng,
-    /// How many it has taken.
+    /// The number of generation changes that have been processed.
     generation_changes: u64,
 }
 
 impl Listener {
-    /// Stands in for an operator, who keeps either generation of a conflict after a random delay.
+    /// Simulates an operator who resolves a conflict in favour of either generation after a random
+    /// delay.
     fn resolve_conflict(&mut self, status: &GroupStatus) {
         if let Some(conflict) = status.conflict.filter(|_| status.is_leader())
             && chance(&mut self.rng, 200_000)
@@ -322,7 +329,7 @@ impl Listener {
         let _ = self.group.recover();
     }
 
-    /// Until the group stops, and why it does.
+    /// Processes events until the group stops, and returns the reason.
     async fn listen(mut self, mut events: Events<GroupEvent>) -> Stopped {
         let mut order_at: Option<Instant> = None;
         let mut orders = self.clients.orders.subscribe();
@@ -335,7 +342,7 @@ impl Listener {
                     self.clients.findings.reach(rare::ORDERED);
                     continue;
                 },
-                // The sender is in our hands as well.
+                // `self` also holds the sender, so waiting cannot fail.
                 _ = orders.changed() => {
                     self.recover();
                     continue;
@@ -370,26 +377,27 @@ impl Listener {
         }
     }
 
-    /// Each event of a change finds it, with those that came just after it.
+    /// Processes the pending generation changes. The change that caused an event is always
+    /// available, possibly together with later changes.
     async fn take_generation_changes(&mut self) {
         for (number, change) in self.group.take_generation_changes() {
             self.generation_changes += 1;
             if number != self.generation_changes {
                 let (host, missed) = (self.host, self.generation_changes);
-                let cause = format!("host {host} takes change {number}, and has missed {missed}");
+                let cause = format!("host {host} received generation change {number} and missed {missed}");
                 self.clients.record().fail(cause);
             }
             match change {
                 GenerationChange::Discarded(discarded) => self.discarded(&discarded),
                 GenerationChange::Recovered(recovered) => self.recovered(&recovered).await,
                 other => {
-                    let cause = format!("host {} does not know change {other:?}", self.host);
+                    let cause = format!("host {} received an unknown generation change: {other:?}", self.host);
                     self.clients.record().fail(cause);
                 }
             }
         }
         if self.generation_changes == 0 {
-            let cause = format!("host {} was told of a change that is not there", self.host);
+            let cause = format!("host {} received an event for a generation change that is not available", self.host);
             self.clients.record().fail(cause);
         }
     }
@@ -436,7 +444,8 @@ impl Listener {
             findings.reach(rare::FOLLOWED_LATE);
         }
         self.part(parting);
-        // What the generation begins with, where it is over before anybody comes to rest in it.
+        // Record the initial state now, since the generation may end before any host reports its
+        // final state.
         if let Some((version, contents)) = show(&self.group).await {
             let mut record = self.clients.record();
             let result = record.generations.see(version, &contents);
@@ -458,7 +467,8 @@ async fn due(at: Option<Instant>) {
     }
 }
 
-/// All that a host has; `None` where it belongs to no group, or to one that has stopped.
+/// Returns the complete local state, or `None` if the host is not in a generation or the group has
+/// stopped.
 async fn show(group: &Group<Registers>) -> Option<(Version, Contents)> {
     let shown: Result<_, QueryError> = group.query(None, Weak).await;
     match shown {
@@ -470,7 +480,7 @@ async fn show(group: &Group<Registers>) -> Option<(Version, Contents)> {
     }
 }
 
-/// One life of a host.
+/// The client of one boot of a host.
 struct Client {
     clients: Clients,
     group: Group<Registers>,
@@ -480,20 +490,21 @@ struct Client {
 }
 
 impl Client {
-    /// Until the group stops.
+    /// Runs the workload until the group stops.
     async fn run(mut self) {
         let mut phase = self.clients.phase.subscribe();
         while !self.is_over() && *phase.borrow_and_update() == Phase::Work {
             let pause = between(&mut self.rng, Duration::ZERO, self.clients.setting.pace * 2);
-            // A phase that has changed in the meantime is looked at next.
+            // The loop condition detects a phase change.
             let _ = timeout(pause, phase.changed()).await;
-            // What one operation draws has nothing to do with whether others take place.
+            // Each operation has a separate generator, so that skipping one does not affect the
+            // others.
             let mut rng = ChaCha8Rng::seed_from_u64(self.rng.next_u64());
             if operation_enabled(format_args!("{} does something", self.id)) {
                 self.operate(&mut rng).await;
             }
         }
-        // Gets a change and a read through, whatever it takes.
+        // Retry until one write and one read have succeeded.
         while !self.is_over() && self.change(0, Change::Add(1)).await.is_none() {}
         while !self.is_over() && self.read(0).await.is_none() {}
         while !self.is_over() {
@@ -503,7 +514,7 @@ impl Client {
             }
             sleep(SHOWS_EVERY).await;
         }
-        // The listener is told why.
+        // The listener receives the reason for the stop.
         std::future::pending::<()>().await;
     }
 
@@ -514,7 +525,7 @@ impl Client {
     async fn operate(&self, rng: &mut ChaCha8Rng) {
         let key = below(rng, KEYS) as u8;
         if chance(rng, 300_000) {
-            // Fails where no majority can be reached.
+            // The read fails if no majority is reachable.
             let _ = self.read(key).await;
             return;
         }
@@ -526,7 +537,7 @@ impl Client {
                 _ => Change::Add(1),
             }
         };
-        // What became of it is on record.
+        // The outcome is recorded in the history.
         if chance(rng, 250_000) {
             let count = 2 + below(rng, 4);
             let together: Vec<_> = (0..count)
@@ -572,7 +583,7 @@ impl Client {
                 result: Answer::Value(value),
             }) => Some((value, version)),
             Ok(answer) => {
-                record.fail(format!("a strong read was answered by {answer:?}"));
+                record.fail(format!("a strong read returned {answer:?}"));
                 None
             }
             Err(_) => None,

@@ -1,5 +1,6 @@
-//! `groups-created`: nodes create a group by default settings while their bootstrap peer starts late, stands still, is cut off in
-//! one direction, or starts again. One group forms, and nothing that it acknowledges is lost.
+//! `groups-created`: nodes create a group with default settings while their bootstrap peer starts
+//! late, is paused, is partitioned in one direction, or restarts. Exactly one generation must form,
+//! and no acknowledged write may be lost.
 //!
 //! Faults affect one host at a time, and after a restart the members have the bootstrap wait to
 //! reconnect. The run therefore never meets a condition under which two generations may form.
@@ -26,17 +27,17 @@ const HOSTS: Nodes = Nodes {
 };
 
 const LATE: &str = "the bootstrap peer started last";
-const PAUSED: &str = "the bootstrap peer stood still";
-const DEAF: &str = "the bootstrap peer did not hear others";
-const MUTE: &str = "others did not hear the bootstrap peer";
-const RESTARTED: &str = "the bootstrap peer started again";
-const OTHER_RESTARTED: &str = "another host started again";
+const PAUSED: &str = "the bootstrap peer was paused";
+const DEAF: &str = "the bootstrap peer could not receive from other hosts";
+const MUTE: &str = "the bootstrap peer could not send to other hosts";
+const RESTARTED: &str = "the bootstrap peer restarted";
+const OTHER_RESTARTED: &str = "another host restarted";
 
 /// The time in which members reconnect to a restarted bootstrap peer, which waits for them.
 const REACHED_WITHIN: Duration = Duration::from_secs(20);
-/// A host that stood still, or was cut off, has everything again within this time.
+/// The time in which a host catches up after a pause or a partition.
 const CATCHES_UP_WITHIN: Duration = Duration::from_secs(5);
-/// The longest that one trouble lasts.
+/// The maximum duration of a disruption.
 const LASTS_MAX: Duration = Duration::from_secs(15);
 const TROUBLES: u64 = 4;
 
@@ -46,7 +47,7 @@ impl Scenario for Created {
     }
 
     fn description(&self) -> &'static str {
-        "nodes create one group whatever happens to their bootstrap peer, and lose nothing"
+        "nodes create one group and lose no writes despite faults of their bootstrap peer"
     }
 
     fn nodes(&self) -> Nodes {
@@ -113,15 +114,15 @@ impl Scenario for Created {
     }
 }
 
-/// What happens to the bootstrap peer, or to another host.
+/// A fault that affects the bootstrap peer or another host.
 #[derive(Clone, Copy, Debug)]
 enum Trouble {
-    /// It is started so long after the others.
+    /// The bootstrap peer starts this much later than the other hosts.
     Late(Duration),
     Paused(Duration),
-    /// It does not hear the hosts from this one on.
+    /// The bootstrap peer cannot receive from the hosts with this index or higher.
     Deaf(usize, Duration),
-    /// The hosts from this one on do not hear it.
+    /// The bootstrap peer cannot send to the hosts with this index or higher.
     Mute(usize, Duration),
     Restarted(Duration),
     OtherRestarted(usize, Duration),
@@ -159,7 +160,8 @@ async fn run(
             Trouble::Late(_) | Trouble::Restarted(_) | Trouble::OtherRestarted(..)
         );
         if is_crash {
-            // What one host alone has in memory is gone with it: another one may still lack what came while it stood still.
+            // A crash loses data that only this host has in memory, and another host may still be
+            // catching up after a pause.
             script.passes(CATCHES_UP_WITHIN).await?;
             script.wait(REACHED_WITHIN, Clients::is_shared).await?;
             if !script.clients.is_shared() {

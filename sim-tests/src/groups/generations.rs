@@ -1,9 +1,15 @@
-//! The generations of a group that a run has seen: where each came from, what was seen in it, and what its members took along.
+//! The generations of a group that a run has observed: their origins, their states, and the state
+//! that members received when they switched generation.
 //!
-//! A generation ends in one of two ways. It is discarded for another that it has met: then its members begin anew, and each is
-//! given the state that it had. Or it is recovered: another goes on from what was left of it. What a member knew to be
-//! committed is part of that, or the member is given the state that it had. So whoever goes over knows what became of
-//! all that it has seen.
+//! A generation ends in one of two ways:
+//!
+//! - The generation is discarded in favour of another one. Its members start from scratch, and each
+//!   receives its previous state.
+//! - The generation is recovered, and a new one continues from the surviving log. Either the new
+//!   generation contains everything that a member knew to be committed, or the member receives its
+//!   previous state.
+//!
+//! A member that switches generation therefore knows the fate of every write that it has seen.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,37 +17,39 @@ use smalti_core::groups::{Generation, Version};
 
 use super::registers::Contents;
 
-/// Generations that go on from each other, at most, as far as it matters.
+/// The maximum length of a chain of recovered generations that the checker follows.
 const DEPTH_MAX: usize = 16;
 
-/// Commands by the index at which they were applied, in order.
+/// The applied commands in order, as pairs of log index and command id.
 type Applied = [(u64, u64)];
 
-/// A host has gone over from one generation to another.
+/// A host's switch from one generation to another.
 #[derive(Debug)]
 pub(super) struct Parting {
     pub(super) host: usize,
-    /// How far it had come.
+    /// The version that the host had applied in the old generation.
     pub(super) from: Version,
     pub(super) into: Generation,
-    /// The state that it was given; `None` where all that it knew to be committed goes on.
+    /// The previous state that the host received, or `None` if the new generation contains
+    /// everything that the host knew to be committed.
     pub(super) kept: Option<Contents>,
-    /// Where the log of the generation before ended, where the other goes on from that.
+    /// The index at which the old generation's log ended, if the new generation was recovered from
+    /// it.
     pub(super) at: Option<u64>,
-    /// It was proved that the generation before was over.
+    /// Whether the old generation was proved to have ended.
     pub(super) is_proved: bool,
 }
 
-/// What is known of one generation.
+/// The observations of one generation.
 #[derive(Debug, Default)]
 struct Known {
-    /// The generations that it goes on from, and where the log of each ended. A member that comes late goes over to one that
-    /// is further on than the next: then there are several.
+    /// The generations from which this one was recovered, with the index at which each log ended.
+    /// There can be several, because a late member can skip intermediate generations.
     origins: BTreeMap<Generation, u64>,
-    /// Up to here it has what was in a log that nobody had proved to be all that is left: the generation before may have gone on
-    /// without the end of that.
+    /// The index up to which this generation inherited a log without proof that it was complete.
+    /// The previous generation may have continued without the tail of that log.
     forked_at: u64,
-    /// The longest state that was seen in it, and up to which index.
+    /// The most advanced state that was observed, with its index.
     seen: Option<(u64, Contents)>,
 }
 
@@ -57,15 +65,16 @@ impl Generations {
         self.known.len()
     }
 
-    /// Something was seen of a generation.
+    /// Records that a generation exists.
     pub(super) fn note(&mut self, generation: Generation) {
         self.known.entry(generation).or_default();
     }
 
-    /// A state was seen.
+    /// Records an observed state.
     ///
     /// # Errors
-    /// Where it contradicts another of the same generation.
+    ///
+    /// Fails if the state contradicts another state of the same generation.
     pub(super) fn see(&mut self, at: Version, contents: &Contents) -> Result<(), String> {
         let known = self.known.entry(at.generation).or_default();
         let Some((through, seen)) = &known.seen else {
@@ -91,10 +100,11 @@ impl Generations {
         Ok(())
     }
 
-    /// A host has gone over.
+    /// Records a host's switch to another generation.
     ///
     /// # Errors
-    /// Where what it was given contradicts what others were.
+    ///
+    /// Fails if the switch contradicts the observations of other hosts.
     pub(super) fn part(&mut self, parting: Parting) -> Result<(), String> {
         let parent = parting.from.generation;
         self.note(parent);
@@ -106,7 +116,8 @@ impl Generations {
             let before = *known.origins.entry(parent).or_insert(at);
             if before != at {
                 return Err(format!(
-                    "{} goes on from {before} of {parent} for one member and from {at} for another",
+                    "{} continues from index {before} of {parent} for one member and from index \
+                     {at} for another",
                     parting.into
                 ));
             }
@@ -118,7 +129,8 @@ impl Generations {
         Ok(())
     }
 
-    /// The generations of which a state was seen: up to which index, and what was applied.
+    /// Returns each generation with an observed state, the index of that state, and its applied
+    /// commands.
     pub(super) fn seen(&self) -> impl Iterator<Item = (Generation, u64, &Applied)> {
         let known = self.known.iter();
         known.filter_map(|(of, known)| {
@@ -127,14 +139,16 @@ impl Generations {
         })
     }
 
-    /// The longest that was seen of a generation: up to which index, and what was applied.
+    /// Returns the index and the applied commands of the most advanced observed state of
+    /// `generation`.
     pub(super) fn seen_of(&self, generation: &Generation) -> Option<(u64, &Applied)> {
         let (through, contents) = self.known.get(generation)?.seen.as_ref()?;
         Some((*through, &*contents.applied))
     }
 
-    /// Up to which index a generation has what another has: all of it where that is itself, and where it goes on from that, over
-    /// others in between perhaps, what each of them has gone on from. Generations go on from `depth` others at most.
+    /// Returns the index up to which `generation` shares its log with `with`. A generation shares
+    /// everything with itself. Otherwise, the result is the lowest recovery index along a chain of
+    /// at most `depth` recoveries.
     fn shares(&self, generation: &Generation, with: &Generation, depth: usize) -> u64 {
         if generation == with {
             return u64::MAX;
@@ -145,8 +159,9 @@ impl Generations {
         shared.max().unwrap_or(0)
     }
 
-    /// Whether what a generation has at an index comes from a log that was gone on from without proof, by itself or by one before
-    /// it: what the log did not keep there, where others have gone on with it, that generation may have.
+    /// Returns whether `generation` or one of its ancestors inherited the entry at `index` in a
+    /// recovery without proof. The generation may then contain an entry that the original
+    /// generation later discarded.
     pub(super) fn is_of_fork(&self, generation: &Generation, index: u64) -> bool {
         self.is_of_fork_within(generation, index, DEPTH_MAX)
     }
@@ -160,8 +175,9 @@ impl Generations {
             || origins.any(|(parent, _)| self.is_of_fork_within(parent, index, depth - 1))
     }
 
-    /// What a generation has begun with: nothing if it was created, `None` where nobody has shown it. `acknowledged`: the generation
-    /// in which a command was.
+    /// Returns the commands that a generation inherited, which are none if it was newly created.
+    /// Returns `None` if no observed state reveals them. `acknowledged` holds the version at which
+    /// each command was acknowledged.
     pub(super) fn inherited(
         &self,
         of: &Generation,
@@ -177,7 +193,8 @@ impl Generations {
             None if at > 0 => return None,
             None => &[],
         };
-        // The node that has created it may have crashed before anybody was told from what.
+        // The node that created the generation may have crashed before any host reported its
+        // origin.
         let own = self.seen_of(of).map_or(&[][..], |(_, applied)| applied);
         let own = &own[upto(own, at).len()..];
         let is_of_another =
@@ -185,10 +202,12 @@ impl Generations {
         (!own.iter().any(is_of_another)).then_some(inherited)
     }
 
-    /// Whether all that hosts knew to be acknowledged when they went over goes on, or was given to them.
+    /// Checks that every acknowledged command that a host had applied before a switch is in the new
+    /// generation or in the previous state that the host received.
     ///
     /// # Errors
-    /// What is not.
+    ///
+    /// Returns a description of the first missing command.
     pub(super) fn check_partings(
         &self,
         acknowledged: &BTreeMap<u64, Version>,
@@ -206,7 +225,9 @@ impl Generations {
             for (id, at) in known {
                 if !taken.contains(id) {
                     return Err(format!(
-                        "host {} had applied {} of {} when it went over to {}, and neither that nor what it was given has command {id}, acknowledged at {}",
+                        "host {} had applied {} of {} when it switched to {}, but neither the \
+                         new generation nor the previous state that it received has command \
+                         {id}, acknowledged at {}",
                         parting.host,
                         parting.from.index,
                         parting.from.generation,
@@ -220,7 +241,7 @@ impl Generations {
     }
 }
 
-/// What was applied up to an index.
+/// Returns the commands that were applied up to and including `index`.
 fn upto(applied: &Applied, index: u64) -> &Applied {
     &applied[..applied.partition_point(|(at, _)| *at <= index)]
 }
@@ -246,7 +267,8 @@ mod tests {
         }
     }
 
-    /// From `from` into the generation `into`, which goes on from index `goes_on_at` of the one before, if it does.
+    /// Returns a switch from `from` to the generation `into`. If that generation was recovered,
+    /// `goes_on_at` is the index from which it continues.
     fn parting(
         from: Version,
         into: u8,
@@ -270,7 +292,7 @@ mod tests {
     #[test]
     fn what_a_host_knew_goes_on_or_is_given_to_it() {
         let acknowledged = acknowledged(&[(1, at(1, 3)), (2, at(1, 4)), (3, at(1, 5))]);
-        // It had come to 4, and 2 does not go on.
+        // The host had applied index 4, and the new generation does not contain command 2.
         let cases: [(Option<&Applied>, bool); 3] = [
             (None, false),
             (Some(&[(3, 1)]), false),
@@ -306,10 +328,10 @@ mod tests {
         };
         let mut known = Generations::default();
         known.note(at(1, 0).generation);
-        assert_eq!(ids(&known, 1, &none), Some(vec![]), "it was created");
+        assert_eq!(ids(&known, 1, &none), Some(vec![]), "the generation was newly created");
         known.part(parting(at(1, 4), 2, Some(4), None)).unwrap();
-        assert_eq!(ids(&known, 2, &none), None, "nobody has shown it");
-        // 3 goes on from nothing of 2, and 4 from more than 2 has begun with.
+        assert_eq!(ids(&known, 2, &none), None, "no state has been observed");
+        // Generation 3 inherits nothing from 2, and 4 inherits more than the initial state of 2.
         known.part(parting(at(2, 0), 3, Some(0), None)).unwrap();
         known.see(at(3, 9), &contents(&[(2, 30)])).unwrap();
         assert_eq!(ids(&known, 2, &none), None);
@@ -319,7 +341,8 @@ mod tests {
             .unwrap();
         assert_eq!(ids(&known, 2, &none), Some(vec![1]));
         assert_eq!(ids(&known, 4, &none), Some(vec![1, 2]));
-        // What was acknowledged elsewhere shows that more was inherited than is known.
+        // A command that another generation acknowledged shows that more was inherited than is
+        // known.
         let elsewhere = acknowledged(&[(40, at(9, 8))]);
         assert_eq!(ids(&known, 4, &elsewhere), None);
     }

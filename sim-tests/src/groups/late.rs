@@ -1,5 +1,5 @@
-//! `groups-late-node`: a node with a slow disk joins a group that is far ahead, and catches up while the others go on
-//! writing: none of them waits for it.
+//! `groups-late-node`: a node with a slow disk joins a group that is far ahead, and catches up
+//! while the other nodes continue to write. No commit may wait for the late node.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -23,29 +23,29 @@ use crate::{Nodes, Options, Outcome, Scenario};
 /// The scenario `groups-late-node`.
 pub struct Late;
 
-const BY_ENTRIES: &str = "it caught up by the entries of the log";
-const BY_SNAPSHOT: &str = "it caught up by a snapshot, and the entries after it";
+const BY_ENTRIES: &str = "the late node caught up from the log";
+const BY_SNAPSHOT: &str = "the late node caught up from a snapshot and the subsequent entries";
 
-/// The hosts that are there from the beginning; one more comes late.
+/// The number of initial hosts. One more host joins late.
 const FIRST: usize = 3;
-/// Commands that each of them has under way at a time.
+/// The number of concurrent commands per initial host.
 const WRITERS: usize = 2;
-/// From this seed on, the seed is how many entries the node is behind.
+/// A seed of at least this value is also the number of entries by which the node is behind.
 const SEED_IS_ENTRIES: u64 = 1_000;
-/// Entries that the node is behind elsewhere.
+/// The range of the number of entries for smaller seeds.
 const ENTRIES: (u64, u64) = (4_000, 20_000);
-/// The disk of the late node takes so many times as long as those of the others: a sync 20 to 400 ms.
+/// The slowdown factor of the late node's disk, with which a sync takes 20 to 400 ms.
 const SLOW_TIMES: u32 = 200;
-/// What the state weighs beside the count.
+/// The size of the padding in a snapshot, in bytes.
 const PADDING: usize = 1 << 20;
-/// How long commits are measured before the node comes.
+/// How long commit latency is measured before the node joins.
 const BEFORE: Duration = Duration::from_secs(3);
-/// How long the node may take to be level, and how much longer for each entry.
+/// The base time limit for catching up. `LEVEL_WITHIN_EACH` is added for each entry.
 const LEVEL_WITHIN: Duration = Duration::from_secs(60);
 const LEVEL_WITHIN_EACH: Duration = Duration::from_micros(500);
-/// The longest that a commit may take, whatever others do.
+/// The maximum latency of any commit.
 const COMMIT_MAX: Duration = Duration::from_millis(500);
-/// The most that may wait in one node for the late one, in bytes, however far it is behind.
+/// The maximum number of bytes that a node may queue for the late node, regardless of its lag.
 const WAITING_MAX: usize = 4 << 20;
 
 impl Scenario for Late {
@@ -54,7 +54,8 @@ impl Scenario for Late {
     }
 
     fn description(&self) -> &'static str {
-        "a node with a slow disk, far behind, becomes level, and nobody's commits wait for it; seed 1000000: so many entries"
+        "a late node with a slow disk catches up without delaying commits; seed 1000000 sets \
+         that many entries"
     }
 
     fn nodes(&self) -> Nodes {
@@ -82,7 +83,7 @@ impl Scenario for Late {
         findings.reach(if has_all { BY_ENTRIES } else { BY_SNAPSHOT });
         let mut config = ConsensusConfig::default();
         if has_all {
-            // Nothing of the log is dropped before the node has it.
+            // Retain the whole log, so that the node needs no snapshot.
             config.snapshot_interval = u64::MAX / 4;
             config.log_window = u64::MAX / 4;
         } else {
@@ -130,7 +131,7 @@ impl Scenario for Late {
     }
 }
 
-/// What the hosts and the script tell each other.
+/// The state that the hosts share with the script.
 #[derive(Clone)]
 struct Board {
     late: PeerId,
@@ -141,26 +142,26 @@ struct Board {
 #[derive(Default)]
 struct Measured {
     phase: Phase,
-    /// How far the log of the first host is committed.
+    /// The commit index of the first host.
     committed: u64,
-    /// How far the late node has come, once it belongs to the group.
+    /// The applied index of the late node, once it has joined the group.
     late: Option<u64>,
-    /// How long commits took before the node came, and since.
+    /// The commit latencies before the node joined. `since` holds the later latencies.
     before: Vec<Duration>,
     since: Vec<Duration>,
-    /// The most that has waited for the late node in any other.
+    /// The maximum number of bytes that any node has queued for the late node.
     waiting: usize,
     failure: Option<String>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Phase {
-    /// The log grows.
+    /// The log is growing.
     #[default]
     Growing,
-    /// The same, and it is measured how fast.
+    /// The log is growing, and the baseline commit latency is being measured.
     Measuring,
-    /// The late node is there.
+    /// The late node has joined.
     Late,
 }
 
@@ -182,7 +183,8 @@ async fn script(
     let (begun, behind) = (control.elapsed(), board.measured.borrow().committed);
     let is_over = || {
         let measured = board.measured.borrow();
-        // Level: no further behind than a command takes.
+        // The node has caught up if it trails by no more than the entries that commit during one
+        // command.
         let is_level = measured
             .late
             .is_some_and(|late| late + 50 >= measured.committed);
@@ -200,7 +202,8 @@ async fn script(
     );
     let (late, committed, waiting) = (measured.late, measured.committed, measured.waiting);
     findings.measure(format!(
-        "{behind} entries behind, level within {took:?}, {} entries later; commits before {before:?}, since {since:?}; {waiting} bytes waited at most",
+        "{behind} entries behind, caught up in {took:?} and {} further entries; commit latency \
+         before {before:?}, during {since:?}; at most {waiting} bytes queued",
         committed - behind
     ));
     if took > level_within {
@@ -210,17 +213,17 @@ async fn script(
     }
     if since.p99 > before.p99 * 2 || since.max > COMMIT_MAX {
         return Err(format!(
-            "commits took {before:?} before the late node came, and {since:?} since"
+            "commit latency was {before:?} before the late node joined, and {since:?} afterwards"
         ));
     }
     if waiting > WAITING_MAX {
-        return Err(format!("{waiting} bytes waited for the late node"));
+        return Err(format!("{waiting} bytes were queued for the late node"));
     }
     Ok(())
 }
 
 #[derive(Clone, Copy, Debug)]
-#[expect(dead_code, reason = "what is not looked at is shown")]
+#[expect(dead_code, reason = "some fields are only printed with `Debug`")]
 struct Latencies {
     count: usize,
     p50: Duration,
@@ -270,7 +273,7 @@ async fn live(host: usize, network: Network, board: Board) -> AppResult {
     Ok(())
 }
 
-/// Executes one command after the other.
+/// Executes commands sequentially and records their latencies.
 async fn write(group: &Group<Counter>, board: &Board) {
     loop {
         let (phase, begun) = (board.measured.borrow().phase, Instant::now());
@@ -290,7 +293,7 @@ async fn write(group: &Group<Counter>, board: &Board) {
     }
 }
 
-/// Notes how far the log is, and what waits for the late node.
+/// Records the commit index and the bytes that are queued for the late node.
 async fn watch(host: usize, group: &Group<Counter>, board: &Board) {
     loop {
         {
@@ -306,7 +309,7 @@ async fn watch(host: usize, group: &Group<Counter>, board: &Board) {
     }
 }
 
-/// Counts.
+/// A state machine that counts commands.
 #[derive(Default)]
 struct Counter(u64);
 
@@ -342,7 +345,7 @@ impl StateMachine for Counter {
     }
 }
 
-/// A state that is not small.
+/// A snapshot with padding, which makes its size significant.
 #[derive(Serialize, Deserialize)]
 struct Padded {
     count: u64,

@@ -1,5 +1,5 @@
-//! Whole nodes in groups: what the machines alone cannot show. Bonds over links, workers, stores, the
-//! handles that applications use.
+//! Scenarios that run groups on full nodes. They cover the parts that the sans-IO scenarios omit:
+//! bonds, workers, stores and application handles.
 
 mod chaos;
 mod clients;

@@ -1,7 +1,8 @@
-//! `groups-power-cut`: all hosts of a durable group lose their power in the same instant, while clients write. What the group has
-//! acknowledged is there when they come back.
+//! `groups-power-cut`: all hosts of a durable group lose power simultaneously while clients are
+//! writing. Every acknowledged write must survive.
 //!
-//! In `groups-chaos` hosts crash one after the other, and the last one has mostly finished its writes by then.
+//! In `groups-chaos`, hosts crash at different times, so the last host has usually completed its
+//! writes before it crashes.
 
 use std::time::Duration;
 
@@ -27,11 +28,12 @@ const HOSTS: Nodes = Nodes {
     max: 7,
 };
 
-/// How long the power comes and goes.
+/// The duration of the fault phase.
 const TROUBLE: Duration = Duration::from_secs(20);
-/// The least and the most time from one cut to the next. Within the least, a group may not be back at work yet.
+/// The range of intervals between power cuts. After the shortest interval, the group may not be
+/// available again yet.
 const CUTS_APART: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(8));
-/// Each host is back within this time.
+/// The maximum downtime of a host.
 const DOWN_MAX: Duration = Duration::from_secs(1);
 
 impl Scenario for PowerCut {
@@ -40,7 +42,7 @@ impl Scenario for PowerCut {
     }
 
     fn description(&self) -> &'static str {
-        "a durable group keeps what it acknowledged when all its hosts lose their power at once"
+        "a durable group retains acknowledged writes when all hosts lose power simultaneously"
     }
 
     fn nodes(&self) -> Nodes {
@@ -76,7 +78,7 @@ impl Scenario for PowerCut {
         let slowness = [1, 10, 100][below(rng, 3) as usize];
         let drawn = vec![
             format!(
-                "{hosts} hosts, real stores {has_real_stores}, disks take {slowness} times as long"
+                "{hosts} hosts, real stores {has_real_stores}, disk slowdown {slowness}"
             ),
             format!("{setting:?}"),
         ];
@@ -94,7 +96,8 @@ impl Scenario for PowerCut {
     }
 }
 
-/// Disks take `slowness` times as long throughout, so that a cut finds writes under way.
+/// Generates the power cuts. Disks are `slowness` times slower throughout the run, so that cuts
+/// interrupt writes.
 fn draw_cuts(streams: &Streams, hosts: u32, slowness: u32) -> FaultSchedule {
     let rng = &mut streams.stream("cuts");
     let all = || (0..hosts).map(NodeIndex);

@@ -1,39 +1,40 @@
-//! States that matter and are seldom reached.
+//! Coverage points: important states that runs rarely reach.
 
 use smalti_consensus::StorageError;
 
-pub(super) const UNKNOWN: &str = "nobody knows what became of a command";
+pub(super) const UNKNOWN: &str = "a command had an unknown outcome";
 pub(super) const DURABLE: &str = "the group was durable";
-pub(super) const REAL_STORES: &str = "the group was durable, on files that crashes tear";
+pub(super) const REAL_STORES: &str = "the group was durable, on real stores with torn writes";
 pub(super) const VOLATILE: &str = "the group was in memory";
-pub(super) const TICKETS: &str = "members had to have tickets, which expired";
-pub(super) const MAJORITY_DOWN: &str = "a majority of the hosts was down at one time";
+pub(super) const TICKETS: &str = "members required tickets, which expired";
+pub(super) const MAJORITY_DOWN: &str = "a majority of the hosts was down simultaneously";
 pub(super) const WRITES_LOST: &str = "a crash lost writes";
 pub(super) const SLOW_DISK: &str = "disks were slow at times";
 pub(super) const SLOW_NODE: &str = "nodes were slow at times";
-pub(super) const WRITE_FAILED: &str = "a group stopped on a host whose disk had failed a write";
+pub(super) const WRITE_FAILED: &str = "a group stopped on a host because a disk write failed";
 pub(super) const SYNC_FAILED: &str =
-    "a group stopped on a host whose disk had failed to make writes durable";
+    "a group stopped on a host because a disk sync failed";
 pub(super) const DISK_FULL: &str = "a group stopped on a host whose disk was full";
-pub(super) const REFUSED: &str = "a host whose disk had failed was refused when it joined again";
-pub(super) const STARTED_AGAIN: &str = "a host on which the group had stopped was started again";
+pub(super) const REFUSED: &str = "a host with a failed disk could not join again";
+pub(super) const STARTED_AGAIN: &str = "a host on which the group had stopped was restarted";
 pub(super) const DISCARDED: &str = "two generations met, and one was discarded";
 pub(super) const DISCARDED_WITH_DATA: &str =
-    "two generations met, and one in which commands had been applied was discarded";
-pub(super) const STALLED: &str = "the group stood still, and it was not proved that it had to";
-pub(super) const ORDERED: &str = "an operator had the group go on from what was left";
+    "two generations met, and one with applied commands was discarded";
+pub(super) const STALLED: &str = "the group lost its quorum without proof that the loss was permanent";
+pub(super) const ORDERED: &str = "an operator forced a recovery";
 pub(super) const NOTHING_LEFT: &str =
-    "nobody that was left had a log, so that it took an operator to go on";
-pub(super) const RECOVERED: &str = "the group was recovered, by proof";
+    "no surviving member had a log, so the recovery required an operator";
+pub(super) const RECOVERED: &str = "the group was recovered with proof";
 pub(super) const RECOVERED_BY_ORDER: &str = "the group was recovered without proof, by an operator";
 pub(super) const RECOVERED_BY_PATIENCE: &str =
-    "the group was recovered without proof, after a time";
+    "the group was recovered without proof, after a timeout";
 pub(super) const FOLLOWED_LATE: &str =
-    "a host went over to a generation recovered without it, and was given the state that it had";
-pub(super) const LOST: &str = "something acknowledged is not part of what the group has in the end";
-pub(super) const UNJUDGED: &str = "nobody has shown what a generation of the group began with";
+    "a host switched to a generation that was recovered without it, and received its previous \
+     state";
+pub(super) const LOST: &str = "an acknowledged write is missing from the final state";
+pub(super) const UNJUDGED: &str = "the initial state of a generation was never observed";
 
-/// All of them.
+/// All coverage points of `groups-chaos`, except for the one that only exempts a run from a check.
 pub(super) const ALL: &[&str] = &[
     UNKNOWN,
     DURABLE,
@@ -61,10 +62,12 @@ pub(super) const ALL: &[&str] = &[
     LOST,
 ];
 
-/// Those that excuse a run from a check, and how many runs of a million may have each.
+/// The coverage points that exempt a run from a check, each with its maximum frequency per million
+/// runs.
 pub(super) const EXCUSES: &[(&str, u32)] = &[(NOTHING_LEFT, 60_000), (UNJUDGED, 30_000)];
 
-/// What it means that a group has stopped for this. The store of production writes when it makes durable.
+/// Returns the coverage point for a group that has stopped because of `error`. The production store
+/// also writes during a sync.
 pub(super) fn stopped_by(error: &StorageError) -> &'static str {
     match error {
         StorageError::Full { .. } => DISK_FULL,

@@ -1,4 +1,4 @@
-//! A record of all that clients did and saw, and whether it can be.
+//! The history of all client operations and observed states, and its validation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,17 +10,17 @@ use smalti_sim::time::SimTime;
 use super::generations::Generations;
 use super::registers::{Access, Change, Command, Contents, Sequential};
 
-/// All that was seen in a run.
+/// All observations of a run.
 #[derive(Default)]
 pub(super) struct Record {
     pub(super) now: SimTime,
     pub(super) generations: Generations,
-    /// What each host shows in the end.
+    /// The final state that each host has reported.
     pub(super) shown: BTreeMap<usize, (Version, Contents)>,
     operations: Vec<Operation>,
-    /// All commands, each named by its place, from 1.
+    /// All commands. The id of a command is its position, starting at 1.
     commands: Vec<(u8, Change)>,
-    /// Commands that were acknowledged, and those that certainly were not applied.
+    /// The acknowledged commands. `refused` holds the commands that were definitely not applied.
     acknowledged: BTreeMap<u64, Version>,
     refused: BTreeSet<u64>,
     unknown: u64,
@@ -28,73 +28,77 @@ pub(super) struct Record {
     failure: Option<String>,
 }
 
-/// What a client did, and what came of it.
+/// A client operation and its outcome.
 struct Operation {
     client: ClientId,
     access: Access,
-    /// The command, where it is one.
+    /// The id of the command, or `None` for a read.
     command: Option<u64>,
     called: SimTime,
     end: End,
 }
 
 enum End {
-    /// Nobody knows, yet or ever.
+    /// The operation is pending, or its outcome is unknown.
     Unknown,
-    /// It took effect in this generation of the group.
+    /// The operation took effect in the generation of `version`.
     Returned {
         output: u64,
         at: SimTime,
         version: Version,
     },
-    /// It has had no effect, and never will.
+    /// The operation has had no effect and never will.
     Failed,
 }
 
-/// What a run did, counted.
+/// The statistics of a validated run.
 pub(super) struct Counts {
     pub(super) unknown: u64,
-    /// Acknowledged commands that are not part of what all hosts have in the end.
+    /// The number of acknowledged commands that are missing from the final state.
     pub(super) lost: u64,
-    /// Generations whose beginning nobody has shown, so that it is not known whether what was seen in them can be.
+    /// The number of generations that could not be checked, because their initial state was never
+    /// observed.
     pub(super) unjudged: u64,
 }
 
 impl Counts {
+    /// Checks that no acknowledged write was lost.
+    ///
     /// # Errors
-    /// Where something that was acknowledged is lost.
+    ///
+    /// Fails with the number of lost writes.
     pub(super) fn check_that_all_is_kept(self) -> Result<(), String> {
         match self.lost {
             0 => Ok(()),
-            lost => Err(format!("{lost} writes were acknowledged and are lost")),
+            lost => Err(format!("{lost} acknowledged writes were lost")),
         }
     }
 }
 
 impl Record {
-    /// Something is wrong. The first that is counts.
+    /// Records a failure. Only the first failure is retained.
     pub(super) fn fail(&mut self, cause: String) {
         self.failure.get_or_insert(cause);
     }
 
-    /// Notes what came of something that may be wrong.
+    /// Records a failure if `result` is an error.
     pub(super) fn expect(&mut self, result: Result<(), String>) {
         if let Err(cause) = result {
             self.fail(cause);
         }
     }
 
-    /// Whether a write was acknowledged to anybody.
+    /// Returns whether any write has been acknowledged.
     pub(super) fn has_acknowledged(&self) -> bool {
         !self.acknowledged.is_empty()
     }
 
-    /// What is wrong already.
+    /// Returns the first failure that has been recorded.
     pub(super) fn failure(&self) -> Option<&String> {
         self.failure.as_ref()
     }
 
-    /// A command, and its place on record.
+    /// Records the start of a write, and returns its operation index and its command.
     pub(super) fn begin(&mut self, client: ClientId, key: u8, change: Change) -> (usize, Command) {
         self.commands.push((key, change));
         let id = self.commands.len() as u64;
@@ -102,7 +106,7 @@ impl Record {
         (operation, Command { key, change, id })
     }
 
-    /// Notes that a read begins, and gives its place on record.
+    /// Records the start of a read, and returns its operation index.
     pub(super) fn read(&mut self, client: ClientId, key: u8) -> usize {
         self.call(client, (key, None), None)
     }
@@ -118,7 +122,7 @@ impl Record {
         self.operations.len() - 1
     }
 
-    /// A read has returned; `None`: it has failed, and shown nothing.
+    /// Records the result of a read, which is `None` if the read failed.
     pub(super) fn was_read(&mut self, operation: usize, read: Option<(u64, Version)>) {
         match read {
             Some((value, version)) => {
@@ -129,7 +133,7 @@ impl Record {
         }
     }
 
-    /// Notes what became of command `id`.
+    /// Records the outcome of command `id`.
     pub(super) fn ended(
         &mut self,
         operation: usize,
@@ -163,15 +167,15 @@ impl Record {
         };
     }
 
-    /// Why not all of these hosts show the same; `None` where they do.
+    /// Returns the reason why the `hosts` hosts have not converged, or `None` if they have.
     pub(super) fn differs(&self, hosts: usize) -> Option<String> {
         let Some((_, (version, contents))) = self.shown.first_key_value() else {
-            return Some("no host got a change and a read through".to_owned());
+            return Some("no host completed a write and a read".to_owned());
         };
         if self.shown.len() < hosts {
             let settled: Vec<_> = self.shown.keys().collect();
             return Some(format!(
-                "only hosts {settled:?} of {hosts} got a change and a read through"
+                "only hosts {settled:?} of {hosts} completed a write and a read"
             ));
         }
         let mut others = self.shown.iter();
@@ -183,10 +187,11 @@ impl Record {
         ))
     }
 
-    /// Whether all that was seen can be, after the hosts have come to show the same.
+    /// Validates all observations after the hosts have converged.
     ///
     /// # Errors
-    /// What cannot.
+    ///
+    /// Returns a description of the first violation.
     pub(super) fn judge(&mut self) -> Result<Counts, String> {
         for (version, contents) in self.shown.values() {
             self.generations.see(*version, contents)?;
@@ -212,7 +217,7 @@ impl Record {
 
     pub(super) fn totals(&self) -> String {
         format!(
-            "{} commands acknowledged, {} refused, {} unknown, {} strong reads, {} generations of the group",
+            "{} commands acknowledged, {} rejected, {} unknown, {} strong reads, {} generations",
             self.acknowledged.len(),
             self.refused.len(),
             self.unknown,
@@ -221,8 +226,11 @@ impl Record {
         )
     }
 
-    /// Acknowledged commands are there once, refused ones not at all, and none twice. Where the group has gone on without proof
-    /// from a log that others have gone on with too, they may have decided against what was open in it.
+    /// Checks that acknowledged commands are present, rejected commands are absent, and no command
+    /// is applied twice.
+    ///
+    /// A recovery without proof is an exception for rejected commands. The original generation may
+    /// have continued and rejected a command that was uncommitted in the inherited log.
     fn check_commands(
         &self,
         generation: Generation,
@@ -233,12 +241,12 @@ impl Record {
         for (index, id) in applied {
             if !ids.insert(*id) {
                 return Err(format!(
-                    "command {id} is applied twice in {generation}, at {index} again"
+                    "command {id} was applied twice in {generation}, the second time at {index}"
                 ));
             }
             if self.refused.contains(id) && !self.generations.is_of_fork(&generation, *index) {
                 return Err(format!(
-                    "command {id} was refused, and is applied at {index} of {generation}"
+                    "command {id} was rejected, but was applied at {index} of {generation}"
                 ));
             }
         }
@@ -254,8 +262,8 @@ impl Record {
         }
     }
 
-    /// What clients saw of each generation of the group is linearizable, from what it began with. Gives how many could
-    /// not be judged, because nobody has shown what those began with.
+    /// Checks that the history of each generation is linearizable from its initial state. Returns
+    /// the number of generations that were skipped because their initial state was never observed.
     fn check_histories(&self) -> Result<u64, String> {
         let generations = self.operations.iter().filter_map(|it| match it.end {
             End::Returned { version, .. } => Some(version.generation),
@@ -278,13 +286,15 @@ impl Record {
         Ok(unjudged)
     }
 
-    /// What clients saw of a generation. What nobody knows the fate of may belong to it, unless it is certain that it does not.
+    /// Returns the client history of a generation. Commands with an unknown outcome are included
+    /// unless they definitely do not belong to the generation.
     fn history(&self, generation: Generation, inherited: &[(u64, u64)]) -> History<Access, u64> {
         let seen = self
             .generations
             .seen_of(&generation)
             .filter(|(through, _)| {
-                // Else something that was returned may come of what nobody has shown.
+                // The observed state must cover all returned operations. Otherwise, a result may
+                // depend on a command that no observed state contains.
                 self.operations.iter().all(|it| match it.end {
                     End::Returned { version, .. } => {
                         version.generation != generation || version.index.0 <= *through
@@ -316,7 +326,7 @@ impl Record {
         history
     }
 
-    /// The registers after these commands.
+    /// Returns the registers that result from the `applied` commands.
     fn replay(&self, applied: &[(u64, u64)]) -> Sequential {
         let mut values = BTreeMap::new();
         for (_, id) in applied {
@@ -344,7 +354,7 @@ mod tests {
         }
     }
 
-    /// A command that puts a value, and is acknowledged with what was there before.
+    /// Records a put of `value` that is acknowledged with the previous value `before`.
     fn put(record: &mut Record, value: u64, before: u64, version: Version) {
         let (operation, command) = record.begin(ClientId(1), 0, Change::Put(value));
         let executed = Executed {
@@ -364,7 +374,8 @@ mod tests {
         record.shown.insert(0, (version, contents));
     }
 
-    /// What is wrong with a run in which command 1 was acknowledged at 3 and 2 at 4, and these were there in the end.
+    /// Validates a run in which command 1 was acknowledged at index 3 and command 2 at index 4, and
+    /// whose final state contains `applied`.
     fn judge(applied: &[(u64, u64)]) -> Result<Counts, String> {
         let mut record = Record::default();
         put(&mut record, 5, 0, at(1, 3));

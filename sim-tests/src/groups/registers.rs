@@ -1,4 +1,4 @@
-//! What the groups replicate: a few registers.
+//! The state machine that the groups replicate: a few registers.
 
 use std::collections::BTreeMap;
 
@@ -8,19 +8,19 @@ use smalti_base::unique_id;
 use smalti_core::groups::{ApplyContext, Serialized, StateMachine};
 use smalti_sim::linearizability::Model;
 
-/// What is done with a register, which holds 0 at first.
+/// An update of a register, whose initial value is 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(super) enum Change {
     /// Replaces the value.
     Put(u64),
-    /// Replaces the value where it is the first.
+    /// Replaces the value with the second number if it equals the first (compare-and-swap).
     Swap(u64, u64),
-    /// Adds.
+    /// Adds to the value.
     Add(u64),
 }
 
 impl Change {
-    /// The value that `value` becomes.
+    /// Returns the result of applying the update to `value`.
     pub(super) const fn of(self, value: u64) -> u64 {
         match self {
             Self::Put(new) => new,
@@ -36,26 +36,27 @@ impl Change {
 pub(super) struct Command {
     pub(super) key: u8,
     pub(super) change: Change,
-    /// Names the command over all lives of all hosts.
+    /// An id that is unique across all hosts and restarts.
     pub(super) id: u64,
 }
 
-/// All registers, and which commands have made them what they are, in order: the index of the log, and the command's id.
+/// The values of all registers, and the applied commands in order, as pairs of log index and
+/// command id.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Contents {
     pub(super) values: BTreeMap<u8, u64>,
     pub(super) applied: Vec<(u64, u64)>,
 }
 
-/// The state machine.
+/// The register state machine.
 #[derive(Default)]
 pub(super) struct Registers(Contents);
 
 impl StateMachine for Registers {
     type Command = Command;
-    /// The value before.
+    /// The previous value.
     type Output = u64;
-    /// The value of a register, or everything.
+    /// The register to read, or `None` for the complete state.
     type Query = Option<u8>;
     type QueryResult = Answer;
     type Snapshot = Serialized<Contents>;
@@ -95,16 +96,17 @@ pub(super) enum Answer {
     All(Box<Contents>),
 }
 
-/// The registers as clients see them, for the checker: their values at first, where those are not 0.
+/// The sequential model for the linearizability checker. The map holds the initial values that are
+/// not 0.
 #[derive(Clone, Debug)]
 pub(super) struct Sequential(pub(super) BTreeMap<u8, u64>);
 
-/// An operation of a client on a register: a change, or a read.
+/// A client operation on a register: an update, or `None` for a read.
 pub(super) type Access = (u8, Option<Change>);
 
 impl Model for Sequential {
     type Op = Access;
-    /// The value before.
+    /// The previous value.
     type Output = u64;
     type State = u64;
     type Key = u8;

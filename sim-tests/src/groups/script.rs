@@ -1,4 +1,5 @@
-//! What the runs of a group have in common: time that passes, and how the group settles once all faults are over.
+//! The script that the group scenarios share. The script advances time and waits for convergence
+//! after the faults.
 
 use std::time::Duration;
 
@@ -12,22 +13,22 @@ use super::record::Counts;
 use super::supervisor::Supervisor;
 use crate::cluster::{Findings, name};
 
-/// How long links that are dead may be thought alive, and peers be waited for before they are dialled again.
+/// The maximum time until dead links are detected and redial backoffs have expired.
 const CALMS_DOWN: Duration = Duration::from_secs(20);
-/// How long each host may take afterwards to get a change and a read through, and all to show the same: ten election
-/// timeouts and the time in which who was away is found again.
+/// The time limit for all hosts to then complete a write and a read and to converge. The limit
+/// covers ten election timeouts plus the rediscovery of hosts that were unreachable.
 const SETTLES_WITHIN: Duration = Duration::from_secs(60);
-/// How much longer where the group has had several generations, which have to meet: they wait twice as long each time that an
-/// offer comes to nothing.
+/// The additional time limit if several generations must merge. Their backoff doubles after each
+/// unsuccessful offer.
 const MEETS_WITHIN: Duration = Duration::from_secs(150);
 
-/// The longest that a group takes to settle.
+/// The maximum time that a group needs to converge.
 pub(super) const SETTLES_MAX: Duration = CALMS_DOWN
     .saturating_add(SETTLES_WITHIN)
     .saturating_mul(2)
     .saturating_add(MEETS_WITHIN);
 
-/// Hosts that are all in the group, with their clients.
+/// Returns a simulation in which every host is a member of the group and runs a client.
 pub(super) fn members(seed: u64, hosts: u32, storage: Storage, clients: &Clients) -> Simulation {
     let configure = move |builder: NetworkBuilder| match storage {
         Storage::Durable => builder.with_data_dir("data"),
@@ -43,7 +44,8 @@ pub(super) fn members(seed: u64, hosts: u32, storage: Storage, clients: &Clients
     })
 }
 
-/// A group that works for the time `trouble`, and then has to settle and to pass `check`. The caller adds the faults.
+/// Returns a simulation that runs the workload for `trouble`, after which the group must converge
+/// and pass `check`. The caller adds the faults.
 pub(super) fn troubled(
     seed: u64,
     hosts: u32,
@@ -70,7 +72,7 @@ pub(super) fn troubled(
         })
 }
 
-/// Drives a run: lets time pass, looks after the hosts, and has the group settle in the end.
+/// Drives a run by advancing time, supervising the hosts and waiting for convergence.
 pub(super) struct Script {
     hosts: usize,
     supervisor: Supervisor,
@@ -96,18 +98,20 @@ impl Script {
         }
     }
 
-    /// Lets time pass.
+    /// Advances time by `time`.
     ///
     /// # Errors
-    /// What is found wrong meanwhile.
+    ///
+    /// Fails if a violation is detected in the meantime.
     pub(super) async fn passes(&mut self, time: Duration) -> Result<(), String> {
         self.wait(time, |_| false).await
     }
 
-    /// Ends all faults, and waits until all hosts show the same.
+    /// Repairs all faults and waits until all hosts report identical states.
     ///
     /// # Errors
-    /// Where they do not, or something was seen that cannot be.
+    ///
+    /// Fails if the hosts do not converge or the history is invalid.
     pub(super) async fn settles(&mut self) -> Result<Counts, String> {
         self.control.repair_all();
         self.passes(CALMS_DOWN).await?;
@@ -129,7 +133,7 @@ impl Script {
         if let Some(cause) = self.clients.differs(hosts) {
             let states = self.clients.describe();
             return Err(format!(
-                "{took:?} after all went well again {cause}; {states}"
+                "{took:?} after the last fault: {cause}; {states}"
             ));
         }
         let counts = self.clients.judge()?;
@@ -143,7 +147,7 @@ impl Script {
             self.findings.reach(state);
         }
         self.findings.measure(format!(
-            "{}; {} acknowledged and lost; settled within {took:?}",
+            "{}; {} acknowledged writes lost; converged in {took:?}",
             self.clients.totals(),
             counts.lost
         ));
@@ -157,10 +161,12 @@ impl Script {
             .sum()
     }
 
-    /// Tells the clients the time, and looks after the hosts, until something holds or `limit` has passed.
+    /// Updates the clients' time and supervises the hosts until `holds` returns `true` or `limit`
+    /// has elapsed.
     ///
     /// # Errors
-    /// What is found wrong meanwhile.
+    ///
+    /// Fails if a violation is detected in the meantime.
     pub(super) async fn wait(
         &mut self,
         limit: Duration,

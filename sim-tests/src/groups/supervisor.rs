@@ -1,5 +1,5 @@
-//! What looks after the hosts: a group that has stopped, because its disk has failed, goes on when the host is started
-//! again.
+//! Restarts hosts on which the group has stopped because of a disk failure, so that the group
+//! resumes there.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,9 +12,10 @@ use super::clients::Clients;
 use super::rare;
 use crate::cluster::{Findings, name};
 
-/// How long a host may do as if nothing had happened when its disk has failed: a disk may be slow besides.
+/// The time limit for a group to stop after its disk has failed. The limit is generous because the
+/// disk may also be slow.
 const SILENT_MAX: Duration = Duration::from_secs(30);
-/// How long it takes at most until somebody starts a host again, and how long that takes.
+/// The maximum delay before a host is stopped for a restart. `DOWN_MAX` is its maximum downtime.
 const NOTICED_WITHIN: Duration = Duration::from_secs(3);
 const DOWN_MAX: Duration = Duration::from_secs(5);
 
@@ -22,11 +23,11 @@ pub(super) struct Supervisor {
     /// The names of the hosts.
     hosts: Vec<String>,
     rng: ChaCha8Rng,
-    /// Hosts that are to be stopped, and started again.
+    /// The times at which hosts are to be stopped. `starts` holds the restart times.
     stops: BTreeMap<usize, Duration>,
     starts: BTreeMap<usize, Duration>,
     is_majority_down: bool,
-    /// Since when disks have failed of which nobody has said anything.
+    /// The time of each disk failure that the group has not reported yet.
     silent: BTreeMap<usize, Duration>,
 }
 
@@ -42,10 +43,11 @@ impl Supervisor {
         }
     }
 
-    /// Looks at all hosts. Asked at each step.
+    /// Checks all hosts. The script calls this at every step.
     ///
     /// # Errors
-    /// Where the disk of one has failed, and it does not say so.
+    ///
+    /// Fails if a group does not report a disk failure in time.
     pub(super) fn look(
         &mut self,
         control: &Control,
@@ -77,7 +79,7 @@ impl Supervisor {
                     self.starts.insert(host, now + down);
                 }
             } else {
-                // It may have crashed in the meantime, and come back by itself.
+                // The host may have been crashed and restarted by a fault in the meantime.
                 self.stops.remove(&host);
             }
             let failures = control.store_failures(called);
@@ -88,7 +90,8 @@ impl Supervisor {
     }
 }
 
-/// A group whose disk has failed must say so. `silent` has since when each host has not.
+/// Checks that a group reports a disk failure in time. `silent` holds the time of each unreported
+/// failure.
 fn listen(
     silent: &mut BTreeMap<usize, Duration>,
     host: usize,
@@ -102,7 +105,8 @@ fn listen(
     let since = *silent.entry(host).or_insert(now);
     if now > since + SILENT_MAX {
         return Err(format!(
-            "the disk of host {host} has failed at {since:?}, and at {now:?} its group has not stopped"
+            "the disk of host {host} failed at {since:?}, but its group has not stopped at \
+             {now:?}"
         ));
     }
     Ok(())

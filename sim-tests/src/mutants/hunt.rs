@@ -1,4 +1,4 @@
-//! Looks for a seed that shows each mutant.
+//! Searches for a seed that detects each mutant.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -14,34 +14,35 @@ use smalti_sim::shrink::kind_of;
 
 use super::{Mutants, misuse};
 
-/// The scenario for the machine of consensus.
+/// The scenario for the consensus state machine.
 const MACHINES: &str = "raft-chaos";
-/// The scenario for what is known of members that have forgotten.
+/// The scenario for members whose stores were rolled back.
 const ROLLED_BACK: &str = "raft-rolled-back";
-/// The scenario for what becomes of two generations that meet.
+/// The scenario for the merge of two generations.
 const MEETINGS: &str = "raft-meetings";
-/// The scenario for what the others show seldom, or only among many operations.
+/// The scenario for bugs that the other scenarios detect rarely, or only among many operations.
 const SMALL: &str = "raft-small";
-/// The scenario for whole nodes.
+/// The scenario for full nodes.
 const NODES: &str = "groups-chaos";
-/// The scenario for what has to be on disk before it counts.
+/// The scenario for durability.
 const POWER_CUT: &str = "groups-power-cut";
-/// The scenario for applications of two versions.
+/// The scenario for two versions of an application.
 const VERSIONS: &str = "versions";
-/// Seeds between two starts: so many that one hunt does not come into the next one's.
+/// The distance between two starting seeds, which is large enough that searches do not overlap.
 const APART: u64 = 10_000_000;
-/// A mutant counts as shown where so many of ten starts show it.
+/// The number of searches out of ten that must detect a mutant.
 const SHOWN_OF_TEN: u64 = 9;
-/// A failure with no more faults, and no more operations, can be read.
+/// The maximum numbers of faults and operations of a failure that is small enough to read.
 const FAULTS_MAX: usize = 10;
 const OPERATIONS_MAX: usize = 20;
-/// Runs to shrink a failure at first. Where more than so many faults and operations are left then, the next seed that fails is the better bet.
+/// The number of runs for the first attempt to shrink a failure. If more than `PROMISING_MAX`
+/// faults and operations remain, the next failing seed is more likely to succeed.
 const FIRST_RUNS: u32 = 120;
 const PROMISING_MAX: usize = 100;
-/// Runs to shrink one that is promising.
+/// The number of runs for further shrinking of a promising failure.
 const FURTHER_RUNS: u32 = 1_200;
 
-/// A mutant that is looked for.
+/// A mutant, and the scenario that must detect it.
 #[derive(Clone, Copy)]
 struct Chosen {
     mutant: Mutant,
@@ -49,7 +50,8 @@ struct Chosen {
     scenario: &'static str,
 }
 
-/// The scenario that has to show a mutant; `None`: it takes a moment, a peer or luck that no scenario has.
+/// Returns the scenario that must detect a mutant, or `None` if the mutant requires timing, a kind
+/// of peer or a rare schedule that no scenario provides.
 const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
     match mutant {
         Mutant::ReadBeforeApplied
@@ -119,7 +121,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::PreferenceNotAnnounced
         | Mutant::TransferIgnoresPreference
         | Mutant::CommandRetriedInLaterTerm
-        // Whoever wants something of the group misses its leader soon all the same.
+        // A member that submits a request detects the failed leader soon anyway.
         | Mutant::SilentLeaderNotMissed
         | Mutant::ReaderBelieved
         | Mutant::ReaderRelays
@@ -135,7 +137,8 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::DurableRegistrationExpires
         | Mutant::NameProvesTooMuch
         | Mutant::ClaimNotVerified
-        // A member of the other generation has to die, or to lag, while one message is on its way: 1,500 runs did not come to it.
+        // A member of the other generation must fail or lag while one message is in flight. This
+        // did not happen in 1,500 runs.
         | Mutant::SealedForEver
         | Mutant::LeavesThoughReopened
         | Mutant::LeavesWithLosingState
@@ -149,30 +152,33 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::SuccessorOfReachableMember
         | Mutant::DurableSuccessorByName
         | Mutant::BackupNotAwaited
-        // Two of twenty thousand runs come to it.
+        // Only two in 20,000 runs reach this case.
         | Mutant::LearnerNeverStands
-        // It matters where a leader alone can know that a store was rolled back, by how short its log is. If that leader dies
-        // the others go wrong with the rule too, so no scenario may do that.
+        // This rule matters if only the leader can detect a rollback, from the short log of the
+        // member. If that leader fails, the other members misbehave even with the rule, so no
+        // scenario may cause this.
         | Mutant::SuspicionEndsWithTerm => None,
         _ => Some(MACHINES),
     }
 }
 
-/// What a hunt from one start has found.
+/// The result of a search from one starting seed.
 struct Hunt {
     mutant: usize,
     start: u64,
     seeds: u64,
     taken: Duration,
-    /// The part of that in which failures were shrunk.
+    /// The part of that time that was spent shrinking failures.
     shrinking: Duration,
     cause: Option<String>,
 }
 
-/// Does what was asked for. `true` where each mutant was shown.
+/// Runs `campaign mutants`, and returns whether every selected mutant was detected and the same
+/// seeds pass without mutants.
 ///
 /// # Errors
-/// Where `out` cannot be written. Within the result: where the mutants cannot be found.
+/// The outer result fails if writing to `out` fails. The inner result fails if a mutant or a
+/// scenario is unknown.
 pub fn mutants(
     arguments: &Mutants,
     scenarios: &[&dyn Scenario],
@@ -189,7 +195,7 @@ pub fn mutants(
         VERSIONS,
     ] {
         let Some(scenario) = scenarios.iter().find(|it| it.name() == name) else {
-            return Ok(Err(misuse(&format!("there is no {name}"))));
+            return Ok(Err(misuse(&format!("unknown scenario {name}"))));
         };
         found_scenarios.insert(name, *scenario);
     }
@@ -198,7 +204,7 @@ pub fn mutants(
     let known: Vec<String> = Mutant::ALL.iter().map(|(it, _)| name(*it)).collect();
     if let Some(unknown) = arguments.mutant.iter().find(|it| !known.contains(it)) {
         let cause = format!(
-            "there is no mutant '{unknown}'; the mutants are {}",
+            "unknown mutant '{unknown}'; valid mutants are {}",
             known.join(", ")
         );
         return Ok(Err(misuse(&cause)));
@@ -246,15 +252,15 @@ pub fn mutants(
             } = chosen[hunt.mutant];
             let outcome = match &hunt.cause {
                 Some(cause) => format!(
-                    "shown by seed {} of {scenario}: {}",
+                    "detected by seed {} of {scenario}: {}",
                     hunt.start * APART + hunt.seeds - 1,
                     short(cause)
                 ),
-                None => format!("NOT shown by {} seeds of {scenario}", hunt.seeds),
+                None => format!("NOT detected by {} seeds of {scenario}", hunt.seeds),
             };
             let (name, seconds) = (name(mutant), hunt.taken.as_secs_f64());
             let shrinking = match arguments.shrink {
-                true => format!(", {:.1} s of them shrinking", hunt.shrinking.as_secs_f64()),
+                true => format!(", including {:.1} s of shrinking", hunt.shrinking.as_secs_f64()),
                 false => String::new(),
             };
             writeln!(
@@ -270,7 +276,7 @@ pub fn mutants(
     let mut is_good = true;
     writeln!(
         out,
-        "\nmutant                               shown    seeds    most   seconds    most  the rule that it breaks"
+        "\nmutant                               found    seeds     max   seconds     max  violated rule"
     )?;
     for (number, Chosen { mutant, rule, .. }) in chosen.iter().enumerate() {
         let of = || found.iter().filter(|hunt| hunt.mutant == number);
@@ -290,7 +296,7 @@ pub fn mutants(
             taken[taken.len() - 1],
         )?;
     }
-    writeln!(out, "\nthe same seeds with all rules in force:")?;
+    writeln!(out, "\nthe same seeds without mutants:")?;
     for (name, scenario) in scenarios {
         let found: Vec<&Hunt> = found
             .iter()
@@ -301,7 +307,7 @@ pub fn mutants(
     Ok(Ok(is_good))
 }
 
-/// Runs seed after seed until one shows the mutant, or the time is used up.
+/// Runs consecutive seeds until one detects the mutant or the time budget is exhausted.
 fn hunt(
     scenario: &dyn Scenario,
     number: usize,
@@ -320,12 +326,12 @@ fn hunt(
         let seed = start * APART + seeds;
         seeds += 1;
         let cause = if mutant == Mutant::DefaultHashedOrder {
-            // It breaks no promise but one: that the same seed is the same run.
+            // This mutant violates only determinism, so two runs of the same seed are compared.
             let (first, second) = (
                 run_seed(scenario, seed, &options).trace.hash(),
                 run_seed(scenario, seed, &options).trace.hash(),
             );
-            (first != second).then(|| "the same seed gave two traces".to_owned())
+            (first != second).then(|| "the same seed produced two different traces".to_owned())
         } else {
             match run_seed(scenario, seed, &options).failure {
                 Some(_) if arguments.shrink => {
@@ -351,7 +357,7 @@ fn hunt(
     }
 }
 
-/// How the seed fails, where that can be made small.
+/// Shrinks the failure of a seed, and returns its cause if the result is small enough.
 fn small_failure(scenario: &dyn Scenario, seed: u64, options: &Options) -> Option<String> {
     let sizes = |found: &ShrunkRun| (found.faults.events.len(), found.operations.len());
     let is_small = |(faults, operations)| faults <= FAULTS_MAX && operations <= OPERATIONS_MAX;
@@ -369,7 +375,8 @@ fn small_failure(scenario: &dyn Scenario, seed: u64, options: &Options) -> Optio
     if !is_small((faults, operations)) {
         return None;
     }
-    // The mutant must be the cause of the failure, and not a restart or repair that shrinking has left out.
+    // The mutant must cause the failure, rather than a restart or repair that shrinking has
+    // removed.
     let unmutated = Options {
         mutant: None,
         ..replaying(&found)
@@ -384,7 +391,8 @@ fn small_failure(scenario: &dyn Scenario, seed: u64, options: &Options) -> Optio
     })
 }
 
-/// What is found in a mutant counts only where the same seed finds nothing without it.
+/// Returns whether the same seeds pass without a mutant. Otherwise, their failures prove nothing
+/// about the mutants.
 fn unmutated_passes(
     scenario: &dyn Scenario,
     arguments: &Mutants,
@@ -392,7 +400,7 @@ fn unmutated_passes(
     out: &mut dyn Write,
 ) -> io::Result<bool> {
     let (mut seeds, mut failures) = (0, 0);
-    // The seeds of each start up to the last that a mutant took.
+    // For each start, check the seeds up to the last one that was needed to detect a mutant.
     let count = |start| {
         let of_start = found.iter().filter(|hunt| hunt.start == start);
         let shown = of_start.filter(|hunt| hunt.cause.is_some());
@@ -438,7 +446,7 @@ fn unmutated_passes(
     Ok(failures == 0)
 }
 
-/// The beginning of a cause, on one line.
+/// Returns the first 160 characters of a cause, on one line.
 fn short(cause: &str) -> String {
     let words: Vec<&str> = cause.split_whitespace().collect();
     words.join(" ").chars().take(160).collect()

@@ -11,31 +11,31 @@ use clap::Args;
 pub use hunt::mutants;
 use smalti_sim::campaign::UsageError;
 
-/// What is asked of the command.
+/// The arguments of `campaign mutants`.
 #[derive(Clone, Debug, Args)]
 pub struct Mutants {
-    /// Only this mutant; may be given several times. All where none is given
+    /// Test only this mutant; can be repeated [default: all]
     #[arg(long, value_name = "NAME")]
     pub(super) mutant: Vec<String>,
 
-    /// From how many seeds, far from each other, each mutant is looked for
+    /// Number of independent starting seeds per mutant
     #[arg(long, value_name = "N", default_value = "10")]
     pub(super) starts: NonZeroU64,
 
-    /// Minutes of processor time to look for one mutant from one start
+    /// CPU time limit per mutant and starting seed, in minutes
     #[arg(long, value_name = "MINUTES", default_value_t = 10.0)]
     pub(super) minutes: f64,
 
-    /// A mutant counts as shown only by a failure that was shrunk to at most 10 faults and 20 operations
+    /// Require failures to shrink to 10 faults and 20 operations
     #[arg(long)]
     pub(super) shrink: bool,
 
-    /// How many run at the same time [default: one for each processor]
+    /// Number of parallel searches [default: one per core]
     #[arg(long, short, value_name = "N")]
     pub(super) jobs: Option<NonZeroUsize>,
 }
 
-/// The mutants cannot be found.
+/// Returns a usage error of this command.
 fn misuse(cause: &str) -> UsageError {
     UsageError::Other(format!("mutants: {cause}"))
 }

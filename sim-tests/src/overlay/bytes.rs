@@ -1,5 +1,4 @@
-//! What a message is on the wire, without writing it there: its digest for the trace, and its
-//! length.
+//! Computes the digest and the length of an encoded message without storing the encoding.
 
 use std::hash::Hasher;
 
@@ -8,29 +7,29 @@ use serde::Serialize;
 use smalti_base::wire::FRAME_HEADER_LEN;
 use smalti_sim::trace::TraceHasher;
 
-/// The digest of the bytes that `message` takes on the wire.
+/// Returns the digest of the encoding of `message`, for the trace.
 pub(super) fn digest(message: &impl Serialize) -> u64 {
     encode(message).0
 }
 
-/// How many bytes `message` takes on the wire, the header of its frame included.
+/// Returns the encoded length of `message` in bytes, including the frame header.
 pub(super) fn wire_len(message: &impl Serialize) -> usize {
     encode(message).1 + FRAME_HEADER_LEN
 }
 
-/// How many bytes `part` of a message takes.
+/// Returns the encoded length in bytes of `part` of a message.
 pub(super) fn len(part: &impl Serialize) -> usize {
     encode(part).1
 }
 
 fn encode(message: &impl Serialize) -> (u64, usize) {
-    // Nothing in a message refuses to be serialized, and the sink takes all.
+    // Every part of a message is serializable, and the sink never fails.
     postcard::serialize_with_flavor(message, Sink::default())
         .expect("messages have no unserializable part")
 }
 
-/// Takes bytes and forgets them. Single ones are gathered into words, since most of a message is in
-/// slices.
+/// Hashes and counts bytes without storing them. Single bytes are packed into words, since most of
+/// a message arrives in slices.
 #[derive(Default)]
 struct Sink {
     hasher: TraceHasher,
@@ -41,7 +40,7 @@ struct Sink {
 
 impl Sink {
     fn flush(&mut self) {
-        // The number of bytes tells apart words that end in zeros.
+        // The byte count distinguishes words that end in zeros.
         self.hasher.write_u64(self.word);
         self.hasher.write_u32(self.filled);
         (self.word, self.filled) = (0, 0);

@@ -1,4 +1,4 @@
-//! What must hold of a network of discovery machines.
+//! Invariants of a network of discovery state machines.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use super::network::Overlay;
 use super::rare;
 use crate::Outcome;
 
-/// Runs `scenario` in `world` and gathers what came of it, also where it panics.
+/// Runs `scenario` in `world` and returns the outcome, even if the scenario panics.
 pub(super) fn observe(
     mut world: Overlay,
     drawn: Vec<String>,
@@ -49,8 +49,8 @@ pub(super) fn observe(
     }
 }
 
-/// Why the network is not as it should be: every live node's catalog names the live nodes and no
-/// others, each by its present run; `Ok` where it is.
+/// Checks that the catalog of every live node lists exactly the live nodes, each with its current
+/// incarnation.
 pub(super) fn agreement(world: &Overlay) -> Result<(), String> {
     let members = &world.environment().members;
     let mut live: Vec<_> = members.live().map(|(_, id, run)| (id, run)).collect();
@@ -62,14 +62,14 @@ pub(super) fn agreement(world: &Overlay) -> Result<(), String> {
     if catalogs.len() < live.len() {
         return Err("a live node is down".to_owned());
     }
-    // What takes no time first: this is asked many times before it holds.
+    // Run the cheap check first, because this function is called many times before it succeeds.
     for (node, catalog) in &catalogs {
         if catalog.peers_count() + 1 != live.len() {
             return Err(difference(*node, catalog, members));
         }
     }
     for (node, catalog) in &catalogs {
-        // A catalog with no entries but signed ones is in the order of ids.
+        // A catalog that has only signed entries is sorted by id.
         let known = catalog
             .iter()
             .map(|entry| (*entry.id(), *entry.incarnation()));
@@ -93,11 +93,11 @@ fn difference(node: NodeIndex, catalog: &Catalog, members: &Members) -> String {
         .filter_map(|entry| members.node(entry.id()))
         .map(|node| node.to_string())
         .collect();
-    format!("{node} lacks {missing:?} and has former runs of {surplus:?}")
+    format!("{node} is missing {missing:?} and has stale incarnations of {surplus:?}")
 }
 
-/// Why the overlay is not as it should be: its live nodes are connected by links that both ends
-/// count among their neighbours, and none has more than it may or none at all; `Ok` where it is.
+/// Checks that the live nodes are connected by links that both ends count as neighbour links, and
+/// that no node is isolated or has too many neighbours.
 pub(super) fn connectedness(world: &Overlay) -> Result<(), String> {
     let members = &world.environment().members;
     let machines: Vec<_> = members
@@ -135,14 +135,14 @@ pub(super) fn connectedness(world: &Overlay) -> Result<(), String> {
     }
     let (parted, all) = (unreached.len(), machines.len());
     Err(format!(
-        "{parted} of {all} nodes are not connected with the others: {unreached:?}"
+        "{parted} of {all} nodes are disconnected from the overlay: {unreached:?}"
     ))
 }
 
-/// The most neighbours that a node has in the overlay.
+/// The maximum number of neighbours of a node in the overlay.
 pub(super) const ACTIVE_MAX: usize = 5;
 
-/// Lets time pass until `check` finds nothing wrong, or `limit` has passed.
+/// Advances time until `check` succeeds or `limit` has elapsed.
 pub(super) fn settle(
     world: &mut Overlay,
     limit: Duration,
@@ -162,5 +162,5 @@ pub(super) fn settle(
     }
 }
 
-/// How often a network that is not as it should be yet is looked at.
+/// The interval between checks while waiting for convergence.
 const LOOK_EVERY: Duration = Duration::from_millis(50);

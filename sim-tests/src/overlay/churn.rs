@@ -1,5 +1,5 @@
-//! `overlay-churn`: nodes come, go, crash, and lose each other; afterwards all is as if nothing had
-//! been.
+//! `overlay-churn`: nodes join, leave, crash and are partitioned, and the network must then
+//! converge.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,24 +21,26 @@ use crate::{Nodes, Options, Outcome, Scenario};
 /// The scenario `overlay-churn`.
 pub struct Churn;
 
-/// How long things go wrong.
+/// The duration of the fault phase.
 const TROUBLE: Duration = Duration::from_secs(90);
-/// How long the network must stay as it should be.
+/// How long the network must remain converged.
 const STAYS: Duration = Duration::from_secs(10);
-/// How long what went wrong before may still show.
+/// How long the effects of faults may persist after the fault phase.
 const CALMS_DOWN: Duration = Duration::from_secs(20);
-/// How long the overlay may be parted once it has been connected and nothing goes wrong any more.
+/// How long the overlay may be disconnected after the effects of faults have ended.
 const MENDS_WITHIN: Duration = Duration::from_secs(5);
-/// How often the network is looked at.
+/// The interval between checks of the network.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// How long a node that has left goes on until its process ends.
+/// The delay between a node leaving and its process exiting.
 const LINGERS: Duration = Duration::from_secs(1);
-/// The furthest that a clock is off from the start, so that nobody is taken to be from the future.
+/// The maximum initial clock offset, small enough that no entry is rejected for being in the
+/// future.
 const OFFSET_MAX: Duration = Duration::from_secs(2);
-/// Longer than a link may hold up a message: what is held up for longer than `purge_after` may be
-/// forgotten twice on its way, and then come back for as long as it had left when it was sent.
+/// Exceeds the maximum delay of a link. A record that is delayed for longer than `purge_after` can
+/// be purged and forgotten while in flight, and then reappear for the lifetime that it had left
+/// when it was sent.
 const PURGE_AFTER_MIN: Duration = Duration::from_secs(15);
-/// Nodes through which others join.
+/// The number of bootstrap nodes.
 const BOOTSTRAP: u32 = 3;
 
 impl Scenario for Churn {
@@ -47,7 +49,7 @@ impl Scenario for Churn {
     }
 
     fn description(&self) -> &'static str {
-        "nodes join, leave, crash and are cut off; then all catalogs are the live nodes"
+        "nodes join, leave, crash and are partitioned; all catalogs converge to the live nodes"
     }
 
     fn nodes(&self) -> Nodes {
@@ -80,7 +82,8 @@ impl Scenario for Churn {
         };
         let mut schedule = options.faults.clone().unwrap_or_else(drawn);
         let faults = as_recorded(&schedule);
-        // Nodes come one by one, each with its clock.
+        // Nodes are added one at a time, so each initial clock fault is applied when its node
+        // joins.
         let is_clock = |event: &mut FaultEvent| {
             event.at == SimTime::ZERO && matches!(event.fault, Fault::Drift(..) | Fault::Jump(..))
         };
@@ -107,14 +110,15 @@ impl Scenario for Churn {
     }
 }
 
-/// Waits until the network is as it should be, and then sees that it stays so.
+/// Waits until the network converges, then checks that it remains converged.
 fn settled(world: &mut Overlay, config: &Config, measured: &mut Vec<String>) -> Result<(), String> {
-    // A node that crashed for good is given up after `purge_after`, by clocks that run slow; after that the
-    // overlay may have to find together again.
+    // A permanently crashed node is purged after `purge_after`, measured by clocks that may run
+    // slow. The overlay may then need time to reconnect.
     let limit = config.purge_after + config.purge_after / 10 + config.announce_interval * 4;
     let limit = limit + Duration::from_secs(30);
     let calm = world.now();
-    // Since when all catalogs agree, and since when the overlay is connected or not.
+    // The times since which the catalogs have agreed and the overlay has been connected or
+    // disconnected.
     let (mut agreed, mut connected, mut parted) = (None, None, None);
     loop {
         let now = world.now();
@@ -124,9 +128,10 @@ fn settled(world: &mut Overlay, config: &Config, measured: &mut Vec<String>) -> 
             (Err(cause), _) if is_late => {
                 return Err(format!("{limit:?} after the last fault: {cause}"));
             }
-            // Before that, who was cut off may still be given up before it is heard of again.
+            // Until then, a node that was partitioned can still be purged before its next
+            // announcement arrives.
             (Err(cause), Some(since)) if since > calm + CALMS_DOWN => {
-                return Err(format!("all agreed, but not for long: {cause}"));
+                return Err(format!("the catalogs diverged after converging: {cause}"));
             }
             (Err(_), _) => agreed = None,
         }
@@ -134,12 +139,13 @@ fn settled(world: &mut Overlay, config: &Config, measured: &mut Vec<String>) -> 
             Ok(()) => (connected, parted) = (connected.or(Some(now)), None),
             Err(cause) => {
                 let since = *parted.get_or_insert(now);
-                // A node may lose its only neighbour to another at any time; it finds one at once.
+                // A node can lose its only neighbour to another node at any time, but it finds a
+                // new neighbour immediately.
                 let is_calm = since > calm + CALMS_DOWN;
                 if is_late || is_calm && now > since + MENDS_WITHIN {
                     let lasted = now.since(since);
                     return Err(format!(
-                        "the overlay has been parted for {lasted:?}: {cause}"
+                        "the overlay has been disconnected for {lasted:?}: {cause}"
                     ));
                 }
             }
@@ -158,27 +164,28 @@ fn settled(world: &mut Overlay, config: &Config, measured: &mut Vec<String>) -> 
     Ok(())
 }
 
-/// What is drawn from the seed.
+/// The parameters generated from the seed.
 struct Plan {
     faults: FaultPlan,
     config: Config,
     steps: Vec<(SimTime, Step)>,
 }
 
-/// What happens to a node besides faults.
+/// A node lifecycle event that is not part of the fault plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    /// A node that never was before joins.
+    /// A new node joins.
     Join,
-    /// The node leaves in order.
+    /// The node leaves gracefully.
     Leave(NodeIndex),
-    /// The process of a node that has left ends.
+    /// The process of a node that has left exits.
     End(NodeIndex),
-    /// The node crashes, and nobody starts it again unless a fault does.
+    /// The node crashes and stays down unless a fault restarts it.
     Crash(NodeIndex),
-    /// The node crashes and starts again under a clock that was set back by seconds.
+    /// The node crashes and restarts with its clock set back by the given number of seconds.
     RolledBack(NodeIndex, u32),
-    /// Its clock is put right. Until then it takes the others to be from the future.
+    /// The node's clock is corrected. Until then, the node considers the other entries to be in the
+    /// future.
     PutRight(NodeIndex),
 }
 
@@ -187,7 +194,8 @@ impl Plan {
         let mut rng = streams.stream("plan");
         let mut faults = FaultPlan::swarm(&mut rng);
         faults.offset_max = faults.offset_max.min(OFFSET_MAX);
-        // Jumps add up beyond what nodes tolerate of each other; steps set clocks back instead.
+        // Accumulated jumps would exceed the clock skew that nodes tolerate, so steps set clocks
+        // back instead.
         faults.jumps = None;
         faults.spared = below(&mut rng, 2) as u32;
         let config = draw_config(&mut rng);
@@ -214,12 +222,13 @@ impl Plan {
     }
 }
 
-/// The defaults, or intervals so short that peers are given up and come back within a run.
+/// Returns either the default configuration or intervals short enough for peers to be purged and
+/// rediscovered within a run.
 fn draw_config(rng: &mut ChaCha8Rng) -> Config {
     let mut config = Config::default();
     if !chance(rng, 250_000) {
         config.announce_interval = between(rng, Duration::from_secs(1), Duration::from_secs(5));
-        // Twice the longest time between two announcements is the least that is valid.
+        // The minimum valid value is twice the longest interval between two announcements.
         let least = (config.announce_interval * 4).max(PURGE_AFTER_MIN);
         config.purge_after = least + between(rng, Duration::ZERO, Duration::from_secs(40));
     }
@@ -246,7 +255,7 @@ fn draw_steps(rng: &mut ChaCha8Rng, nodes: u32) -> Vec<(SimTime, Step)> {
     let some = |rng: &mut ChaCha8Rng, draw: &mut dyn FnMut(&mut ChaCha8Rng, NodeIndex)| {
         if chance(rng, 500_000) {
             for _ in 0..below(rng, u64::from(nodes / 4) + 1) {
-                // Nobody could join without the first.
+                // Exclude the first node, without which no node could join.
                 let node = NodeIndex(1 + below(rng, u64::from(nodes) - 1) as u32);
                 draw(rng, node);
             }
@@ -267,13 +276,14 @@ fn draw_steps(rng: &mut ChaCha8Rng, nodes: u32) -> Vec<(SimTime, Step)> {
         let later = between(rng, Duration::ZERO, Duration::from_secs(10));
         steps.push((at + later, Step::PutRight(node)));
     });
-    // Stable, so that what was drawn first comes first.
+    // The sort is stable, so simultaneous steps stay in the order in which they were generated.
     steps.sort_by_key(|(at, _)| *at);
     steps
 }
 
 impl Step {
-    /// The node that the step harms, where a run can do without it. The steps that end a harm do nothing without it.
+    /// Returns the node that the step disrupts, if the step can be skipped during shrinking. A step
+    /// that ends a disruption has no effect if the disruption was skipped.
     const fn subject(self) -> Option<NodeIndex> {
         match self {
             Self::Leave(node) | Self::Crash(node) | Self::RolledBack(node, _) => Some(node),
@@ -281,8 +291,8 @@ impl Step {
         }
     }
 
-    /// `clocks` tells how the clocks of nodes are off from the start, and `off_by` takes note of
-    /// how far they were set back since.
+    /// Executes the step. `clocks` holds the initial clock faults, and `off_by` records how far
+    /// each clock has since been set back.
     fn carry_out(
         self,
         world: &mut Overlay,

@@ -1,4 +1,4 @@
-//! Gossip links between bare machines, treated as the discovery worker treats real ones.
+//! Gossip links between sans-IO state machines, managed as the discovery worker manages real links.
 
 use std::collections::BTreeMap;
 
@@ -20,12 +20,12 @@ pub(super) struct Gossip {
     nodes: Vec<Ends>,
 }
 
-/// The links of one node in its present life.
+/// The links of one node since its last boot.
 #[derive(Clone, Default)]
 struct Ends {
-    /// The link in use with each peer.
+    /// The active link to each peer.
     open: BTreeMap<NodeIndex, End>,
-    /// Links that are not open yet.
+    /// The links that are still being dialled.
     dialling: BTreeMap<LinkId, NodeIndex>,
 }
 
@@ -43,7 +43,7 @@ impl Gossip {
         }
     }
 
-    /// The node has lost all that it had in memory.
+    /// Discards the in-memory state of a crashed node.
     pub(super) fn forget(&mut self, node: NodeIndex) {
         self.nodes[node.0 as usize] = Ends::default();
     }
@@ -69,7 +69,7 @@ impl Gossip {
         }
     }
 
-    /// Closes all links of a node that leaves, once what it has sent has arrived.
+    /// Closes all links of a leaving node after its pending messages have been delivered.
     pub(super) fn leave(&mut self, node: NodeIndex, ctx: &mut Ctx) {
         let ends = std::mem::take(&mut self.nodes[node.0 as usize]);
         for end in ends.open.values() {
@@ -84,13 +84,13 @@ impl Gossip {
         let Some(end) = self.nodes[node.0 as usize].open.get(&to) else {
             return;
         };
-        // Only a path with a bandwidth asks for the length.
+        // The length is only needed if the path has a bandwidth limit.
         let bandwidth = ctx.faults().links(node, to).bandwidth;
         let len = bandwidth.map_or(0, |_| wire_len(&message));
         self.links.send(end.link, node, message, len, ctx);
     }
 
-    /// What a link brings to `node`, as an input of its machine.
+    /// Converts a link event at `node` into an input for its state machine.
     pub(super) fn input(
         &mut self,
         node: NodeIndex,
@@ -135,8 +135,9 @@ impl Gossip {
         }
     }
 
-    /// Takes a link into use. Where both ends opened one at the same time, that of the smaller peer
-    /// id stays; a second one opened by the same end means that it has lost the first.
+    /// Makes a link the active one. If both ends dialled simultaneously, the link opened by the
+    /// smaller peer id wins. A second link opened by the same end means that this end has lost the
+    /// first link.
     fn adopt(
         &mut self,
         node: NodeIndex,

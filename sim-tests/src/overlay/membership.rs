@@ -1,4 +1,4 @@
-//! Which nodes there are, and which of them take part at this moment: what catalogs are compared with.
+//! The actual membership of the network, against which catalogs are checked.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -13,27 +13,28 @@ use smalti_sim::time::SimTime;
 /// The port of every node.
 const PORT: u16 = 4433;
 
-/// All nodes that there are or may come to be.
+/// All nodes of the run, including those that have not started yet.
 pub(super) struct Members {
     nodes: Vec<Member>,
     by_id: BTreeMap<PeerId, NodeIndex>,
 }
 
-/// One node over all its lives.
+/// The state of one node across restarts.
 pub(super) struct Member {
     pub(super) key: SecretKey,
     pub(super) address: PeerAddr,
-    /// Which run of it takes part, if one does.
+    /// The incarnation that is currently live, if any.
     pub(super) live: Option<Incarnation>,
-    /// Whether its present run has left.
+    /// Whether the current incarnation has left.
     pub(super) has_left: bool,
-    /// Whether its present run has raised its entry above that of an earlier one.
+    /// Whether the current incarnation has raised its entry's version above that of an earlier
+    /// incarnation.
     pub(super) has_raised: bool,
-    /// Whether it has no neighbours.
+    /// Whether the node has no neighbours.
     pub(super) is_alone: bool,
-    /// The wall clock when it last started.
+    /// The wall-clock time of the last start.
     pub(super) started: Option<WallTime>,
-    /// Its runs that have left, and when.
+    /// The incarnations that have left, with their departure times.
     pub(super) left: BTreeMap<Incarnation, SimTime>,
 }
 
@@ -74,7 +75,7 @@ impl Members {
         self.nodes[node.0 as usize].has_left
     }
 
-    /// The nodes that take part, by the order of their numbers.
+    /// Returns the live nodes in index order.
     pub(super) fn live(&self) -> impl Iterator<Item = (NodeIndex, PeerId, Incarnation)> {
         let numbered = (0..).map(NodeIndex).zip(&self.nodes);
         numbered.filter_map(|(node, member)| Some((node, member.address.id, member.live?)))

@@ -1,5 +1,5 @@
-//! Discovery alone, on bare machines: networks of a size, and over times, that whole nodes cannot
-//! reach.
+//! Scenarios that run only the sans-IO discovery state machines, which allows larger networks and
+//! longer runs than full nodes do.
 
 mod bytes;
 mod checks;

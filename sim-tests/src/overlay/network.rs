@@ -1,4 +1,4 @@
-//! What surrounds the discovery machines of a network: links, sessions, clocks, and eyes.
+//! The environment of the discovery state machines: links, sessions, clocks and monitors.
 
 use std::time::Duration;
 
@@ -22,16 +22,16 @@ use super::watch::{Meter, Shown};
 use super::{bytes, rare};
 use crate::Coverage;
 
-/// What the environment works with.
+/// The event loop context of the environment.
 pub(super) type Ctx = Context<Input, Scheduled>;
 
-/// Machines in their environment.
+/// The state machines together with their environment.
 pub(super) type Overlay = EventLoop<Node, Network>;
 
-/// How long a probe of a peer that does not answer takes.
+/// The time after which a probe of an unresponsive peer fails.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What the environment schedules for itself.
+/// An event that the environment schedules for itself.
 pub(super) enum Scheduled {
     Gossip(LinkEvent<Message>),
     Session(LinkEvent<SyncMessage>),
@@ -49,24 +49,25 @@ impl From<LinkEvent<SyncMessage>> for Scheduled {
     }
 }
 
-/// The environment.
+/// The simulated environment of the overlay.
 pub(super) struct Network {
     config: Config,
-    /// The first so many nodes are those through which all others join.
+    /// The number of bootstrap nodes, which have the lowest indices.
     bootstrap: u32,
-    /// A node that joins nobody until it is told to.
+    /// A node without bootstrap peers, which only joins when it is instructed to dial.
     loner: Option<NodeIndex>,
     pub(super) members: Members,
     pub(super) meter: Meter,
     pub(super) coverage: Coverage,
     gossip: Gossip,
     sessions: Sessions,
-    /// `None` where a network is too large to remember what everybody was shown of everybody.
+    /// `None` if the network is too large to track every node's view of every peer.
     shown: Option<Shown>,
 }
 
 impl Network {
-    /// Room for `nodes` nodes, which join through the first `bootstrap` of them.
+    /// Creates an environment for `nodes` nodes, of which the first `bootstrap` are bootstrap
+    /// nodes.
     pub(super) fn new(streams: &Streams, nodes: u32, bootstrap: u32, config: Config) -> Self {
         Self {
             config,
@@ -81,13 +82,13 @@ impl Network {
         }
     }
 
-    /// The same, watching what every node is shown.
+    /// Enables checking of the peer events that each node emits.
     pub(super) fn watching_all(mut self, nodes: u32) -> Self {
         self.shown = Some(Shown::new(nodes));
         self
     }
 
-    /// The same, with a node that joins nobody until it is told to.
+    /// Starts `node` without bootstrap peers.
     pub(super) const fn with_loner(mut self, node: NodeIndex) -> Self {
         self.loner = Some(node);
         self
@@ -105,10 +106,10 @@ impl Network {
 
     fn node(&self, peer: &PeerAddr) -> NodeIndex {
         let node = self.members.node(&peer.id);
-        node.expect("machines know only of peers that there are")
+        node.expect("state machines only know existing peers")
     }
 
-    /// A round trip from `node` to `peer` and back.
+    /// Simulates an RTT probe from `node` to `peer`.
     fn probe(&self, node: NodeIndex, peer: &PeerAddr, ctx: &mut Ctx) {
         let to = self.node(peer);
         let answers = ctx.is_up(to) && !ctx.is_paused(to) && !self.members.has_left(to);
@@ -222,7 +223,7 @@ impl Environment<Node> for Network {
             Output::CatalogChanged { .. } => {}
             Output::Done { request, result } => {
                 let is_granted = matches!(result, Ok(()) | Err(RequestError::Left));
-                assert!(is_granted, "{node} refuses {request:?}: {result:?}");
+                assert!(is_granted, "{node} rejected {request:?}: {result:?}");
             }
             Output::Left => self.left(node, ctx),
         }
@@ -248,7 +249,7 @@ impl Environment<Node> for Network {
         let Some(input) = input else {
             return;
         };
-        // A paused node takes note of it later, after other things.
+        // A paused node processes the message later, after other inputs.
         if let (Some(shown), Input::Message { message, .. }) = (&mut self.shown, &input)
             && !ctx.is_paused(node)
         {
@@ -310,5 +311,5 @@ impl Environment<Node> for Network {
     }
 }
 
-/// The network that all nodes are in.
+/// The id of the network that all nodes join.
 const NETWORK: NetworkId = unique_id!("overlay scenarios");

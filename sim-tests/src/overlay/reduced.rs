@@ -1,4 +1,4 @@
-//! Runs of the overlay with fewer faults and operations, so that a failure can be made smaller.
+//! Support for shrinking a failure by running the overlay with fewer faults and operations.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,8 @@ use smalti_sim::{NodeIndex, OperationId};
 
 use crate::Options;
 
-/// Leaves out the steps that `options` does not allow, and names those that stay. `subject` gives the node of a step that may be left out.
+/// Removes the steps that `options` does not allow, and returns the ids of the remaining optional
+/// steps. `subject` returns the node of a step if the step is optional.
 pub(super) fn keep_allowed<T>(
     steps: &mut Vec<T>,
     options: &Options,
@@ -35,7 +36,7 @@ pub(super) fn keep_allowed<T>(
     kept
 }
 
-/// A schedule as the faults of an outcome: first how the network is.
+/// Converts a schedule into the fault list of an outcome, starting with the link configuration.
 pub(super) fn as_recorded(schedule: &FaultSchedule) -> Vec<FaultEvent> {
     let links = FaultEvent {
         at: SimTime::ZERO,
@@ -46,7 +47,8 @@ pub(super) fn as_recorded(schedule: &FaultSchedule) -> Vec<FaultEvent> {
         .collect()
 }
 
-/// The nodes whose pauses have lost their ends. A node that stays paused would fail any run.
+/// Returns the nodes whose resume event was removed by shrinking. A node that stays paused would
+/// fail any run.
 pub(super) fn left_paused(schedule: &FaultSchedule) -> BTreeSet<NodeIndex> {
     let mut paused = BTreeSet::new();
     for event in &schedule.events {

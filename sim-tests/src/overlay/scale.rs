@@ -1,4 +1,4 @@
-//! `overlay-scale`: a large network joins through one node, and what it costs is counted.
+//! `overlay-scale`: a large network joins through one node, and the traffic is measured.
 
 use std::time::Duration;
 
@@ -19,15 +19,15 @@ use crate::{Nodes, Options, Outcome, Scenario};
 /// The scenario `overlay-scale`.
 pub struct Scale;
 
-/// How long the network may take to agree once the last node has joined.
+/// The time limit for convergence after the last node has joined.
 const CONVERGES_WITHIN: Duration = Duration::from_secs(60);
-/// How long an announcement may take to reach everybody, and all that it sets off.
+/// The time limit for an announcement to reach every node and for the resulting traffic to end.
 const SPREADS_WITHIN: Duration = Duration::from_secs(5);
-/// An announcement costs each node so many times its entry's size times the fan-out, at most.
+/// The maximum traffic per node for an announcement, as a multiple of entry size times fan-out.
 const ANNOUNCEMENT_FACTOR: usize = 3;
-/// Entries that the last node lacks when it joins.
+/// The number of entries that the last node is missing when it joins.
 const UNKNOWN: usize = 10;
-/// What it and the others may send each other to make up for that, in bytes.
+/// The maximum synchronisation traffic for those missing entries, in bytes.
 const SYNCHRONISED_MAX: usize = 40_000;
 
 impl Scenario for Scale {
@@ -36,7 +36,8 @@ impl Scenario for Scale {
     }
 
     fn description(&self) -> &'static str {
-        "a network joins through one node and agrees; announcements and joins cost what they may"
+        "a large network joins through one node; announcement and join traffic stays within \
+         bounds"
     }
 
     fn nodes(&self) -> Nodes {
@@ -78,7 +79,7 @@ impl Scenario for Scale {
             let node = NodeIndex(node as u32);
             let tag = LocalChange::AddTags(vec![Tag::from("announced")]);
             let plain = announce(world, node, tag, nodes - 1, measured)?;
-            // As a node announces itself that has tickets of one class.
+            // Simulate the announcement of a node that has tickets of one class.
             let mark = Mark::of(&[1; 16], std::iter::empty());
             let marks = Marks::default().with(TicketClass::from("a class"), Some(mark));
             let marks = smalti_base::wire::encode(&marks).expect("marks can be encoded");
@@ -94,13 +95,14 @@ impl Scenario for Scale {
     }
 }
 
-/// What is drawn from the seed.
+/// The parameters generated from the seed.
 #[derive(Debug)]
 struct Plan {
     links: LinkFaults,
-    /// The time over which nodes join: from all at once to one after the other.
+    /// The period over which nodes join. If it is zero, all nodes join simultaneously.
     join_over: Duration,
-    /// Whether nodes say something only where they have something new to say.
+    /// Whether periodic announcements are effectively disabled, so that nodes only announce
+    /// changes.
     quiet: bool,
     config: Config,
 }
@@ -134,8 +136,8 @@ impl Plan {
             _ => Duration::from_secs(20),
         };
         let mut config = Config::default();
-        // In half of the runs nobody repeats itself, so that nothing but joining makes the network
-        // agree.
+        // Half of the runs have no periodic announcements, so the join protocol alone must achieve
+        // convergence.
         let quiet = below(&mut rng, 2) == 0;
         if quiet {
             config.announce_interval = Duration::from_secs(20 * 60);
@@ -150,7 +152,7 @@ impl Plan {
     }
 }
 
-/// Lets `nodes` nodes join, and waits until all agree.
+/// Adds `nodes` nodes and waits until they converge.
 fn join(
     world: &mut Overlay,
     plan: &Plan,
@@ -173,15 +175,16 @@ fn join(
         agreement(world)?;
         connectedness(world)
     })
-    .map_err(|cause| format!("the network does not agree after {CONVERGES_WITHIN:?}: {cause}"))?;
+    .map_err(|cause| format!("the network has not converged after {CONVERGES_WITHIN:?}: {cause}"))?;
     let taken = world.now().since(joined);
     measured.push(format!(
-        "agreement {taken:?} after the last of {nodes} nodes joined"
+        "converged {taken:?} after the last of {nodes} nodes joined"
     ));
     Ok(())
 }
 
-/// Lets `node` say something new, and counts what each node sends because of it. Gives the length of what was announced.
+/// Applies `change` at `node` and measures the resulting traffic of each node. Returns the length
+/// of the announced entry.
 fn announce(
     world: &mut Overlay,
     node: NodeIndex,
@@ -190,7 +193,7 @@ fn announce(
     measured: &mut Vec<String>,
 ) -> Result<usize, String> {
     let id = world.environment().members.id(node);
-    // The next version is that of the change: only the node itself makes versions.
+    // The change gets the next version, because only the node itself creates versions of its entry.
     let version = own_entry(world, node)?.version().next();
     world.environment_mut().0.meter.announcement = Some((id, version));
     world.environment_mut().0.meter.sent.fill(0);
@@ -211,10 +214,10 @@ fn announce(
                 .is_none_or(|it| it.version() < version)
         });
         lacking.map_or(Ok(()), |(node, _)| {
-            Err(format!("{node} has not heard of it"))
+            Err(format!("{node} has not received it"))
         })
     })
-    .map_err(|cause| format!("an announcement does not spread in {SPREADS_WITHIN:?}: {cause}"))?;
+    .map_err(|cause| format!("an announcement did not propagate within {SPREADS_WITHIN:?}: {cause}"))?;
     let taken = world.now().since(announced);
     world.run_until(announced + SPREADS_WITHIN);
     let meter = &mut world.environment_mut().0.meter;
@@ -224,8 +227,8 @@ fn announce(
     let entry = own_entry(world, node)?.wire_len();
     let allowed = ANNOUNCEMENT_FACTOR * entry * ACTIVE_MAX;
     measured.push(format!(
-        "an announcement of {entry} bytes reached all after {taken:?}; \
-         a node sent {mean} bytes for it on average and {most} at most, of {allowed} allowed"
+        "an announcement of {entry} bytes reached all nodes after {taken:?}; bytes sent per \
+         node: mean {mean}, maximum {most}, limit {allowed}"
     ));
     if most > allowed {
         return Err(format!(
@@ -235,7 +238,7 @@ fn announce(
     Ok(entry)
 }
 
-/// Lets the last node join, which knows all others but a few.
+/// Adds the last node, which already knows all but a few of the other nodes.
 fn join_knowing_most(
     world: &mut Overlay,
     loner: NodeIndex,
@@ -268,7 +271,7 @@ fn join_knowing_most(
     ask(world, Command::Dial(vec![bootstrap]));
     let joined = world.now();
     settle(world, CONVERGES_WITHIN, agreement)
-        .map_err(|cause| format!("a node that knew most does not join: {cause}"))?;
+        .map_err(|cause| format!("a node with an almost complete catalog failed to join: {cause}"))?;
     let taken = world.now().since(joined);
     world.run_until(joined + SPREADS_WITHIN);
     let meter = &world.environment().meter;
@@ -277,8 +280,8 @@ fn join_knowing_most(
         "a node that knew all but {UNKNOWN} entries joined in {taken:?}, \
          with {bytes} bytes in {messages} messages of synchronisation"
     ));
-    // Where a thousand nodes repeat themselves, what is under way at any moment differs too, and is
-    // no cost of joining.
+    // If a thousand nodes announce periodically, the announcements in flight also cause
+    // differences, which are not a cost of joining.
     if plan.quiet && bytes >= SYNCHRONISED_MAX {
         return Err(format!(
             "a node that knew all but {UNKNOWN} entries cost {bytes} bytes of synchronisation; \
@@ -288,9 +291,9 @@ fn join_knowing_most(
     Ok(())
 }
 
-/// The entry that `node` has made of itself.
+/// Returns the local entry of `node`.
 fn own_entry(world: &Overlay, node: NodeIndex) -> Result<VerifiedEntry, String> {
     let machine = world.machine(node);
     let own = machine.and_then(|machine| machine.catalog().local().cloned());
-    own.ok_or_else(|| format!("{node} has no entry of its own"))
+    own.ok_or_else(|| format!("{node} has no local entry"))
 }

@@ -1,4 +1,5 @@
-//! Synchronisation sessions between bare machines: a link each, as in the discovery worker.
+//! Synchronisation sessions between sans-IO state machines. As in the discovery worker, each
+//! session has a dedicated link.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +20,7 @@ pub(super) struct Sessions {
     nodes: Vec<Ends>,
 }
 
-/// The sessions of one node in its present life.
+/// The sessions of one node since its last boot.
 #[derive(Clone, Default)]
 struct Ends {
     links: BTreeMap<SessionId, (LinkId, NodeIndex)>,
@@ -35,7 +36,8 @@ impl Sessions {
         }
     }
 
-    /// The node has lost all that it had in memory. Gives how many sessions were open.
+    /// Discards the in-memory state of a crashed node, and returns the number of sessions that were
+    /// open.
     pub(super) fn forget(&mut self, node: NodeIndex) -> usize {
         std::mem::take(&mut self.nodes[node.0 as usize]).links.len()
     }
@@ -51,7 +53,7 @@ impl Sessions {
         self.nodes[node.0 as usize].insert(session, link, with);
     }
 
-    /// Sends `message` where the session is open.
+    /// Sends `message` if the session is open.
     pub(super) fn send(
         &mut self,
         node: NodeIndex,
@@ -67,7 +69,7 @@ impl Sessions {
         }
     }
 
-    /// With whom `session` is.
+    /// Returns the peer of `session`.
     pub(super) fn other_end(&self, node: NodeIndex, session: SessionId) -> Option<NodeIndex> {
         let ends = &self.nodes[node.0 as usize];
         ends.links.get(&session).map(|(_, with)| *with)
@@ -79,7 +81,7 @@ impl Sessions {
         }
     }
 
-    /// Ends all sessions of a node that leaves.
+    /// Closes all sessions of a leaving node.
     pub(super) fn leave(&mut self, node: NodeIndex, ctx: &mut Ctx) {
         let ends = std::mem::take(&mut self.nodes[node.0 as usize]);
         for (link, _) in ends.links.values() {
@@ -87,7 +89,7 @@ impl Sessions {
         }
     }
 
-    /// What a link brings to `node`, as an input of its machine.
+    /// Converts a link event at `node` into an input for its state machine.
     pub(super) fn input(
         &mut self,
         node: NodeIndex,

@@ -1,5 +1,5 @@
-//! `overlay-steady`: a small network lives for an hour with the default intervals, and now and then a
-//! node goes and comes back.
+//! `overlay-steady`: a small network runs for an hour with the default intervals, while nodes
+//! occasionally stop and restart.
 
 use std::time::Duration;
 
@@ -20,21 +20,20 @@ use crate::{Nodes, Options, Outcome, Scenario};
 /// The scenario `overlay-steady`.
 pub struct Steady;
 
-/// How long the network lives.
+/// The duration of the run.
 const LIFE: Duration = Duration::from_secs(60 * 60);
-/// The time over which nodes join at its beginning.
+/// The initial period over which nodes join.
 const JOIN_OVER: Duration = Duration::from_secs(20);
-/// How long the network may take to be as it should be once somebody has joined, left or come back. Where
-/// it is the node through which all others join, it knows nobody, and they try it no more often than
-/// every 45 s.
+/// The time limit for convergence after a node has joined, left or restarted. A restarted bootstrap
+/// node knows no peers, and the other nodes redial it at most every 45 s.
 const SETTLES_WITHIN: Duration = Duration::from_secs(60);
-/// How often it is looked at in between.
+/// The interval between checks in the steady state.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
-/// How long a node that has left goes on until its process ends.
+/// The delay between a node leaving and its process exiting.
 const LINGERS: Duration = Duration::from_secs(1);
-/// The most nodes that go and come back, one after the other.
+/// The maximum number of outages, which do not overlap.
 const ABSENCES_MAX: u64 = 4;
-/// The longest that one is away: beyond the time after which the others give it up.
+/// The maximum duration of an outage, which is long enough for the node to be purged.
 const AWAY_MAX: Duration = Duration::from_secs(8 * 60);
 
 impl Scenario for Steady {
@@ -43,7 +42,7 @@ impl Scenario for Steady {
     }
 
     fn description(&self) -> &'static str {
-        "a small network lives for an hour by the defaults, while a few nodes go and come back"
+        "a small network runs for an hour with default settings while a few nodes restart"
     }
 
     fn nodes(&self) -> Nodes {
@@ -90,21 +89,21 @@ impl Scenario for Steady {
     }
 }
 
-/// What is drawn from the seed.
+/// The parameters generated from the seed.
 struct Plan {
     links: LinkFaults,
-    /// When each node joins.
+    /// The join time of each node.
     joins: Vec<SimTime>,
     absences: Vec<Absence>,
 }
 
-/// A node goes and comes back.
+/// An outage of one node.
 #[derive(Debug)]
 struct Absence {
     node: NodeIndex,
     goes: SimTime,
     away: Duration,
-    /// Whether it takes leave, or crashes.
+    /// Whether the node leaves gracefully instead of crashing.
     in_order: bool,
 }
 
@@ -119,7 +118,8 @@ impl Plan {
             .collect();
         joins.sort_unstable();
         let count = below(rng, ABSENCES_MAX + 1) as u32;
-        // Each has a part of the time to itself, long enough to be over before the next.
+        // Each outage has a separate time slot, which is long enough for it to end before the next
+        // one.
         let part = LIFE / (ABSENCES_MAX as u32 + 1);
         let absences = (1..=count).map(|number| Absence {
             node: NodeIndex(below(rng, u64::from(nodes)) as u32),
@@ -147,7 +147,7 @@ impl Plan {
         }
         let taken = settled(world)?;
         measured.push(format!(
-            "agreement {taken:?} after the last of {} nodes joined",
+            "converged {taken:?} after the last of {} nodes joined",
             self.joins.len()
         ));
         for absence in &self.absences {
@@ -177,25 +177,25 @@ impl Absence {
         }
         world.apply(Fault::Restart(node));
         let taken = settled(world)?;
-        measured.push(format!("agreement {taken:?} after {node} came back"));
+        measured.push(format!("converged {taken:?} after {node} restarted"));
         Ok(())
     }
 }
 
-/// Waits until the network is as it should be; gives how long that took.
+/// Waits until the network converges, and returns the elapsed time.
 fn settled(world: &mut Overlay) -> Result<Duration, String> {
     let begun = world.now();
     settle(world, SETTLES_WITHIN, is_as_it_should_be)
-        .map_err(|cause| format!("still after {SETTLES_WITHIN:?}: {cause}"))?;
+        .map_err(|cause| format!("not converged after {SETTLES_WITHIN:?}: {cause}"))?;
     Ok(world.now().since(begun))
 }
 
-/// Sees that the network is as it should be until `until`.
+/// Checks that the network remains converged until `until`.
 fn stays_settled(world: &mut Overlay, until: SimTime) -> Result<(), String> {
     while world.now() < until {
         let next = world.now() + LOOK_EVERY;
         world.run_until(next.min(until));
-        is_as_it_should_be(world).map_err(|cause| format!("without a cause: {cause}"))?;
+        is_as_it_should_be(world).map_err(|cause| format!("diverged without a fault: {cause}"))?;
     }
     Ok(())
 }

@@ -1,5 +1,4 @@
-//! What is watched while a network of machines runs: what nodes are shown, and what one
-//! announcement costs.
+//! Monitors that check each node's view of its peers and measure the traffic of an announcement.
 
 use std::collections::BTreeMap;
 
@@ -14,13 +13,15 @@ use super::membership::Members;
 use super::{bytes, rare};
 use crate::Coverage;
 
-/// What each node has been told of the others, in its present life. Nobody who was given up may be
-/// shown again but by something newer that it says, and nobody whose departure the node has heard
-/// of by anything older than that.
+/// Each node's view of its peers since its last boot.
+///
+/// A purged peer may only reappear with a newer entry. A peer whose departure the node has received
+/// must not reappear with an entry that is older than the departure.
 pub(super) struct Shown {
-    /// For each node, what was last shown of a peer, and whether it was given up since.
+    /// For each node, the last reported entry of each peer, and whether the peer has since been
+    /// removed.
     nodes: Vec<BTreeMap<PeerId, Last>>,
-    /// For each node, the departures that it has heard of by gossip, and until when it minds them.
+    /// For each node, the departures that it has received by gossip, with their expiry times.
     departures: Vec<BTreeMap<PeerId, (EntryVersion, SimTime)>>,
 }
 
@@ -31,7 +32,7 @@ struct Last {
     given_up: bool,
 }
 
-/// How long a departure takes to reach everybody where nothing hinders it.
+/// The time in which a departure reaches every node if there are no faults.
 const DEPARTURE_SPREADS_WITHIN: Duration = Duration::from_secs(5);
 
 impl Shown {
@@ -47,8 +48,8 @@ impl Shown {
         self.departures[node.0 as usize].clear();
     }
 
-    /// Takes note of the departures in `message`, which `node` receives and takes for true where
-    /// they are not older than `purge_after`.
+    /// Records the departures in a `message` that `node` receives. The node accepts those that are
+    /// younger than `purge_after`.
     pub(super) fn message(
         &mut self,
         now: SimTime,
@@ -69,7 +70,7 @@ impl Shown {
         }
     }
 
-    /// Takes note of `event`, which `node` is told of.
+    /// Records and checks an `event` that `node` has emitted.
     pub(super) fn event(
         &mut self,
         now: SimTime,
@@ -94,7 +95,7 @@ impl Shown {
         let departed = self.departures[node.0 as usize].get(entry.id());
         assert!(
             departed.is_none_or(|(departed, until)| version > *departed || now > *until),
-            "{node} is shown {} again, which it knows has left: {entry:?}",
+            "{node} rediscovered {} after receiving its departure: {entry:?}",
             entry.id(),
         );
         if let Some(last) = shown.get(entry.id())
@@ -102,7 +103,7 @@ impl Shown {
         {
             assert!(
                 last.incarnation != incarnation || version > last.version,
-                "{node} is shown {} again, which it had given up, by what it knew: {entry:?}",
+                "{node} rediscovered the purged peer {} from a stale entry: {entry:?}",
                 entry.id(),
             );
             coverage.reach(rare::GIVEN_UP_AND_BACK);
@@ -124,7 +125,7 @@ impl Shown {
         coverage: &mut Coverage,
     ) {
         let last = self.nodes[node.0 as usize].get_mut(peer);
-        let last = last.unwrap_or_else(|| panic!("{node} lost {peer}, which it never had"));
+        let last = last.unwrap_or_else(|| panic!("{node} removed {peer}, which it never discovered"));
         last.given_up = true;
         let member = members.node(peer).map(|peer| members.member(peer));
         match member.and_then(|member| member.left.get(&last.incarnation)) {
@@ -140,15 +141,15 @@ impl Shown {
     }
 }
 
-/// Counts bytes.
+/// Measures traffic in bytes.
 pub(super) struct Meter {
-    /// Whose announcement is followed, and from which version on.
+    /// The peer whose announcement is measured, and the first version that counts.
     pub(super) announcement: Option<(PeerId, EntryVersion)>,
-    /// What each node has sent for it.
+    /// The bytes that each node has sent for the announcement.
     pub(super) sent: Vec<usize>,
-    /// Whose synchronisation is measured.
+    /// The node whose synchronisation is measured.
     pub(super) joiner: Option<NodeIndex>,
-    /// What was sent in its sessions, in both directions, and the messages that was in.
+    /// The bytes sent in both directions in the joiner's sessions. `messages` counts the messages.
     pub(super) synchronised: usize,
     pub(super) messages: u32,
 }
@@ -164,9 +165,9 @@ impl Meter {
         }
     }
 
-    /// Counts what of `message` is due to the announcement: the parts that are about it, and a
-    /// frame's and a message's header however many others share them. A `Prune` does not say what
-    /// it is about and is counted.
+    /// Counts the bytes of `message` that the announcement causes: the parts that refer to it, plus
+    /// the full frame and message headers, even if other records share them. A `Prune` does not
+    /// identify an announcement and is always counted.
     pub(super) fn gossip(&mut self, node: NodeIndex, message: &Message) {
         let Some((peer, version)) = &self.announcement else {
             return;
@@ -199,7 +200,7 @@ impl Meter {
         }
     }
 
-    /// Counts `message`, which goes between `node` and `with`.
+    /// Counts a `message` that is exchanged between `node` and `with`.
     pub(super) fn session(&mut self, node: NodeIndex, with: NodeIndex, message: &SyncMessage) {
         if self
             .joiner
@@ -211,5 +212,5 @@ impl Meter {
     }
 }
 
-/// The kind of a message and the length of its list.
+/// The length of a message's variant tag and list length.
 const MESSAGE_HEADER_LEN: usize = 3;

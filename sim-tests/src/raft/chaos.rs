@@ -1,6 +1,9 @@
-//! `raft-chaos`: a group under everything that goes wrong, and what must hold then and afterwards. `raft-rolled-back`: the
-//! same with less of it, and one member that forgets. `raft-meetings`: the same for two groups that were created apart.
-//! `raft-small`: all of that with few members and few operations.
+//! The Raft scenarios, which check safety under faults and liveness after the faults end.
+//!
+//! - `raft-chaos` injects every kind of fault.
+//! - `raft-rolled-back` injects fewer faults, and rolls back the store of one member.
+//! - `raft-meetings` starts with two generations that were created independently.
+//! - `raft-small` combines these with few members and few operations.
 
 use rand::Rng;
 use smalti_sim::campaign::catch;
@@ -15,7 +18,7 @@ use super::settle::{heal, settled};
 use super::{history, rare, sparse};
 use crate::{Nodes, Options, Outcome, Scenario};
 
-/// In one run of so many the history is judged in two ways.
+/// One in this many runs also passes its history to the linearizability checker.
 const THOROUGHLY_EVERY: u64 = 32;
 
 /// The scenario `raft-chaos`.
@@ -27,7 +30,8 @@ impl Scenario for Chaos {
     }
 
     fn description(&self) -> &'static str {
-        "members crash, are cut off and lose writes; what they agreed on stays, and they agree again"
+        "members crash, are partitioned and lose writes; committed entries survive and the group \
+         converges"
     }
 
     fn nodes(&self) -> Nodes {
@@ -65,7 +69,8 @@ impl Scenario for RolledBack {
     }
 
     fn description(&self) -> &'static str {
-        "a member starts with a copy of its store, and has forgotten what it promised; the others have not"
+        "a member restarts from an old copy of its store, and the other members must detect the \
+         rollback"
     }
 
     fn nodes(&self) -> Nodes {
@@ -103,7 +108,8 @@ impl Scenario for Meetings {
     }
 
     fn description(&self) -> &'static str {
-        "two groups of one key that were created apart meet, most often far from each other, and become one"
+        "two independently created generations of a group meet, usually over slow links, and \
+         merge"
     }
 
     fn nodes(&self) -> Nodes {
@@ -141,7 +147,8 @@ impl Scenario for Small {
     }
 
     fn description(&self) -> &'static str {
-        "the faults of the other three, in a group that is idle but for a few operations: failures are short"
+        "the faults of the other three Raft scenarios with few operations, so that failing runs \
+         are short"
     }
 
     fn nodes(&self) -> Nodes {
@@ -220,7 +227,7 @@ fn play(seed: u64, streams: &Streams, plan: &Plan, options: &Options) -> Outcome
     }
 }
 
-/// Starts the members, and lets things go wrong until `end`.
+/// Starts the members, and injects faults until `end`.
 fn trouble(world: &mut Group, plan: &Plan, schedule: &FaultSchedule, end: SimTime) {
     world.add_faults(schedule);
     let (environment, ctx) = world.environment_mut();
@@ -237,7 +244,7 @@ fn trouble(world: &mut Group, plan: &Plan, schedule: &FaultSchedule, end: SimTim
     for (at, node) in plan.orders() {
         ctx.schedule(*at, Scheduled::Order(*node));
     }
-    // Nodes are added by their numbers.
+    // Nodes must be added in index order.
     let mut at = SimTime::ZERO;
     for start in &plan.starts {
         at = at.max(*start);
@@ -247,7 +254,7 @@ fn trouble(world: &mut Group, plan: &Plan, schedule: &FaultSchedule, end: SimTim
     world.run_until(end.max(at));
 }
 
-/// Ends all faults, expects the group to go on, and judges the history.
+/// Ends all faults, checks that the group becomes available again, and checks the history.
 fn recovers(
     world: &mut Group,
     plan: &Plan,
@@ -262,8 +269,8 @@ fn recovers(
     }
     let (environment, _) = world.environment_mut();
     environment.close(&went_on);
-    // Now and then the checker judges as well what the log explains: each may have mistakes that the
-    // other finds.
+    // Occasionally, the linearizability checker also verifies a history that the log order
+    // explains, because each method may find bugs in the other.
     let thoroughly = streams
         .stream("history")
         .next_u64()

@@ -1,4 +1,4 @@
-//! What the nodes' applications ask of the group, and what came of it.
+//! The clients on each node, which submit operations and record their outcomes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,51 +19,52 @@ use super::peers::peer;
 use super::rare;
 use crate::Coverage;
 
-/// How busy the applications are.
+/// The rate and the mix of client operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Workload {
     /// The average time between two operations of one node.
     pub(super) every: Duration,
-    /// Operations of one node that may be open at once.
+    /// The maximum number of pending operations per node.
     pub(super) open_max: usize,
-    /// Registers.
+    /// The number of registers.
     pub(super) keys: u8,
-    /// Operations that are strong reads, in parts per million.
+    /// The share of operations that are linearizable reads, in parts per million.
     pub(super) reads_ppm: u32,
-    /// Commands that are handed over with others at once, in parts per million.
+    /// The share of writes that submit a batch of commands, in parts per million.
     pub(super) many_ppm: u32,
-    /// Operations after which an open one is given up.
+    /// The share of operations that also cancel a pending call, in parts per million.
     pub(super) give_up_ppm: u32,
-    /// Operations after which leadership is to be handed over, or a silent voter removed, if the node leads.
+    /// The share of operations that also perform an admin action, in parts per million. A leader
+    /// transfers leadership or removes a voter, and any other node changes its preference.
     pub(super) transfer_ppm: u32,
-    /// Operations of all nodes together, at most.
+    /// The maximum total number of operations of all nodes.
     pub(super) operations_max: u64,
 }
 
-/// Commands that are handed over at once, at most.
+/// The maximum number of commands in a batch.
 const MANY_MAX: u64 = 16;
 
-/// What came of a command.
+/// The outcome of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
-    /// Nothing yet.
+    /// The command is pending.
     Open,
-    /// It was applied, and gave the value before it.
+    /// The command was applied and returned the previous value.
     Applied {
         generation: Generation,
         index: Index,
         before: u64,
         at: SimTime,
     },
-    /// It was applied at some time before this.
+    /// The command was applied before this time, but its output was lost.
     OutputLost(SimTime),
-    /// It was never applied.
+    /// The command was never applied.
     Never,
-    /// Nobody knows, or it was done to a generation that was discarded.
+    /// The outcome is unknown, or the command's generation was discarded.
     Unknown,
 }
 
-/// A command of an application.
+/// A command that a client has submitted.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Call {
     pub(super) node: NodeIndex,
@@ -73,48 +74,48 @@ pub(super) struct Call {
     pub(super) end: End,
 }
 
-/// A strong read.
+/// A linearizable read.
 #[derive(Clone, Debug)]
 pub(super) struct Read {
     pub(super) key: u8,
     pub(super) called: SimTime,
-    /// Whether the node led when it was asked.
+    /// Whether the node was the leader when the read was requested.
     led: bool,
-    /// What it showed.
+    /// The result, if the read has completed.
     pub(super) shown: Option<Shown>,
 }
 
-/// What a read showed.
+/// The result of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Shown {
     pub(super) generation: Generation,
-    /// How far the state had come.
+    /// The applied index of the state that was read.
     pub(super) index: Index,
     pub(super) value: u64,
     pub(super) at: SimTime,
 }
 
-/// The application of one node.
+/// The client on one node.
 struct Client {
-    /// How often it was time for an operation.
+    /// The number of operations that have been due so far.
     acts: u32,
-    /// Names its present run.
+    /// The client id of the current run.
     id: u32,
     commands: u32,
     open: Vec<CallId>,
     open_reads: usize,
-    /// The reads of its present run, by their ids: each run begins anew to number them.
+    /// The reads of the current run, indexed by read id. Each run numbers its reads from zero.
     reads: Vec<usize>,
     rng: ChaCha8Rng,
 }
 
-/// All applications.
+/// The clients of all nodes.
 pub(super) struct Clients {
     workload: Workload,
     clients: Vec<Client>,
     pub(super) calls: Vec<Call>,
     pub(super) reads: Vec<Read>,
-    /// The operations that take place, where not all do.
+    /// The operations that are enabled, or `None` if all are.
     allowed: Option<BTreeSet<OperationId>>,
     pub(super) done: Vec<OperationId>,
     operations: u64,
@@ -152,7 +153,7 @@ impl Clients {
         }
     }
 
-    /// The node has started, for the `life`-th time.
+    /// Resets the client of a node that has started, in the given boot.
     pub(super) fn started(&mut self, node: NodeIndex, life: u32) {
         let client = &mut self.clients[node.0 as usize];
         client.id = (life << 8) | node.0;
@@ -161,7 +162,7 @@ impl Clients {
         client.reads.clear();
     }
 
-    /// The node has crashed: nobody knows what came of what it had asked.
+    /// Marks the outcomes of a crashed node's pending calls as unknown.
     pub(super) fn crashed(&mut self, node: NodeIndex) {
         let client = &mut self.clients[node.0 as usize];
         for call in client.open.drain(..) {
@@ -169,7 +170,7 @@ impl Clients {
         }
     }
 
-    /// It is time for an operation of `node`. Gives when the next one is.
+    /// Runs the operation of `node` that is due, and returns the time of the next one.
     pub(super) fn act(
         &mut self,
         node: NodeIndex,
@@ -182,7 +183,7 @@ impl Clients {
         }
         let workload = self.workload;
         let client = &mut self.clients[node.0 as usize];
-        // The mean of the draw is 1.5 half-lives.
+        // The mean of the distribution is 1.5 half-lives.
         let half_life = workload.every.as_nanos() as u64 / 3 * 2;
         let next = Duration::from_nanos(exponential(&mut client.rng, half_life).max(1));
         let id = OperationId {
@@ -191,7 +192,7 @@ impl Clients {
             number: client.acts,
         };
         client.acts += 1;
-        // What one operation draws has nothing to do with whether others take place.
+        // Each operation has its own generator, so that skipping others does not affect it.
         let own = ChaCha8Rng::seed_from_u64(client.rng.next_u64());
         let operation_enabled = self.allowed.as_ref().is_none_or(|it| it.contains(&id));
         if operation_enabled && ctx.is_up(node) {
@@ -203,7 +204,7 @@ impl Clients {
         Some(ctx.now() + next)
     }
 
-    /// Has a node, which is up, ask for something.
+    /// Submits a random operation on a running node.
     fn operate(
         &mut self,
         node: NodeIndex,
@@ -229,7 +230,7 @@ impl Clients {
             submit(node, Input::SetPreference(preference), harness, ctx);
         }
         if is_administered && leads {
-            // An operator may take one for dead that is merely silent.
+            // An operator may remove a voter that is only unreachable, and has not failed.
             let (is_removal, wanted) = (client.acts.is_multiple_of(2), client.acts / 2);
             let wanted = NodeIndex(wanted % nodes);
             let input = match is_removal {
@@ -253,7 +254,7 @@ impl Clients {
         }
     }
 
-    /// Asks for a strong read of `node`.
+    /// Requests a linearizable read on `node`.
     pub(super) fn read(
         &mut self,
         node: NodeIndex,
@@ -275,7 +276,7 @@ impl Clients {
         submit(node, Input::Read(id), harness, ctx);
     }
 
-    /// Sends a command of `node`, on a register drawn or given.
+    /// Submits a random command for the register `key` on `node`.
     pub(super) fn write(
         &mut self,
         node: NodeIndex,
@@ -288,7 +289,8 @@ impl Clients {
         call
     }
 
-    /// Sends several commands of `node` at once, each on a register drawn, as many as it may still have.
+    /// Submits a batch of commands for random registers on `node`, within the remaining budget of
+    /// operations.
     fn write_many(&mut self, node: NodeIndex, harness: &mut Harness, ctx: &mut Ctx) {
         let left = self.workload.operations_max - self.operations;
         let count = 1 + below(&mut self.clients[node.0 as usize].rng, left.min(MANY_MAX));
@@ -309,7 +311,7 @@ impl Clients {
         );
     }
 
-    /// Draws a command of `node` on a register.
+    /// Generates and records a random command of `node` for the register `key`.
     fn call(&mut self, node: NodeIndex, key: u8, now: SimTime) -> (CallId, Command) {
         let client = &mut self.clients[node.0 as usize];
         client.commands += 1;
@@ -338,7 +340,7 @@ impl Clients {
         (call, command)
     }
 
-    /// A call has ended.
+    /// Records the outcome of a call.
     pub(super) fn completed(
         &mut self,
         node: NodeIndex,
@@ -369,7 +371,7 @@ impl Clients {
                 End::OutputLost(now)
             }
             Outcome::GivenUp => {
-                assert!(call.given_up, "{id:?} ends as given up, and nobody did so");
+                assert!(call.given_up, "{id:?} ends as cancelled, but was never cancelled");
                 coverage.reach(rare::GAVE_UP);
                 End::Never
             }
@@ -387,7 +389,7 @@ impl Clients {
         };
     }
 
-    /// A read shows `value`, as of `version`.
+    /// Records the result of a read, which is `value` as of `version`.
     pub(super) fn read_ready(
         &mut self,
         (node, id): (NodeIndex, ReadId),
@@ -411,7 +413,7 @@ impl Clients {
         client.open_reads -= 1;
     }
 
-    /// A read was not answered.
+    /// Records a failed read.
     pub(super) fn read_failed(
         &mut self,
         node: NodeIndex,
@@ -425,7 +427,7 @@ impl Clients {
         }
     }
 
-    /// Whether something that `node` has asked for has not ended.
+    /// Returns whether `node` has a pending call or read.
     pub(super) fn has_open(&self, node: NodeIndex) -> bool {
         let client = &self.clients[node.0 as usize];
         !client.open.is_empty() || client.open_reads > 0

@@ -1,4 +1,4 @@
-//! What surrounds the machines of a group: bonds, disks, discovery, applications, and eyes.
+//! The environment of a group's state machines: bonds, disks, discovery, clients and checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -32,38 +32,39 @@ use super::watch::Watch;
 use super::{digests, peers, rare, settings};
 use crate::Coverage;
 
-/// What the environment works with.
+/// The simulator context of the environment.
 pub(super) type Ctx = Context<Input, Scheduled>;
 
-/// Members in their environment.
+/// The event loop that runs the members in their environment.
 pub(super) type Group = EventLoop<Driven, Cluster>;
 
-/// What the environment schedules for itself.
+/// An event that the environment schedules.
 #[derive(Debug)]
 pub(super) enum Scheduled {
     /// A message arrives.
     Arrived(Parcel),
-    /// A bond has been made at one end.
+    /// A bond is established at one end.
     Bonded(Bonding),
-    /// A sync of a node's disk is over: in which of its lives it began, and its number.
+    /// A disk sync completes. The fields are the node, the boot in which the sync began, and its
+    /// id.
     Synced(NodeIndex, u32, u64),
-    /// The application of a node does something.
+    /// The client of a node runs an operation.
     Client(NodeIndex),
     /// The node leaves the group.
     Leave(NodeIndex),
     /// The node receives SIGTERM. It stays down until it is crashed and restarted.
     ShutDown(NodeIndex),
-    /// An operator has the group go on from what is left.
+    /// An operator forces a recovery on the node.
     Order(NodeIndex),
-    /// A copy of the node's store is made.
+    /// The node's store is copied.
     CopyStore(NodeIndex),
     /// The node's store is rolled back to the copy.
     RolledBack(NodeIndex),
-    /// Bonds and discovery are looked at.
+    /// The environment updates bonds and discovery.
     Look,
 }
 
-/// How often bonds and discovery are looked at.
+/// The interval at which the environment updates bonds and discovery.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 /// Returns how long a node waits for other nodes before it creates the group.
@@ -71,27 +72,28 @@ pub(super) fn creation_delay(config: &Config) -> Duration {
     config.election_timeout * 3 / 2
 }
 
-/// What all of a run is made with.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub(super) struct Setup {
     pub(super) nodes: u32,
     pub(super) config: Config,
-    /// Whether each member has settings of its own.
+    /// Whether each member has different settings.
     pub(super) is_mixed: bool,
     pub(super) preferences: Vec<LeadershipPreference>,
     pub(super) bonds: BondRules,
     pub(super) workload: Workload,
-    /// The operations that take place, where not all do.
+    /// The operations that are enabled, or `None` if all are.
     pub(super) operations: Option<BTreeSet<OperationId>>,
-    /// How long a disk takes: at least, at most.
+    /// The minimum and the maximum duration of a disk sync.
     pub(super) disk: (Duration, Duration),
     pub(super) is_canonical: bool,
     pub(super) chunk_len: usize,
-    /// How long a node's driver collects inputs before it takes outputs; zero: not at all.
+    /// The time for which a node's driver batches inputs before it polls outputs. Zero disables
+    /// batching.
     pub(super) collects: Duration,
-    /// Whether nodes that are cut off know all the same that the group has been created.
+    /// Whether partitioned nodes still learn that the group has been created.
     pub(super) told_of_creation: bool,
-    /// Until when the applications ask for something.
+    /// The time at which the clients stop.
     pub(super) until: SimTime,
 }
 
@@ -109,12 +111,12 @@ pub(super) struct Cluster {
     candidates: BTreeMap<NodeIndex, SimTime>,
     /// The nodes that have received SIGTERM since their last start.
     pub(super) stopping: BTreeSet<NodeIndex>,
-    /// The members that have given a word on a recovery, and which.
+    /// The promises that members have made in recoveries.
     pub(super) words: Words,
     pub(super) stores: Stores,
     /// Generates the incarnations with which departed members respond.
     pub(super) formers_rng: ChaCha8Rng,
-    /// Calls that have ended in a step in which the node crashed.
+    /// Calls that completed in a step during which the node crashed.
     unchecked: Vec<(Bytes, Outcome)>,
 }
 
@@ -154,7 +156,7 @@ impl Cluster {
         }
     }
 
-    /// Schedules the first of what comes again and again.
+    /// Schedules the first occurrence of each periodic event.
     pub(super) fn begin(&self, clients_at: SimTime, ctx: &mut Ctx) {
         ctx.schedule(SimTime::ZERO, Scheduled::Look);
         self.clients.begin(clients_at, ctx);
@@ -169,23 +171,24 @@ impl Cluster {
         self.harness.node(&peers::peer(node))
     }
 
-    /// Nodes that were told to leave.
+    /// Returns whether a node was asked to leave.
     pub(super) fn is_leaving(&self, node: NodeIndex) -> bool {
         self.harness.ledger.is_leaving(&peers::peer(node))
     }
 
-    /// Nodes that are up, and whose machines have not stopped.
+    /// Returns the running nodes whose state machines have not stopped.
     pub(super) fn live<T>(&self, ctx: &Context<Input, T>) -> Vec<NodeIndex> {
         let nodes = (0..self.setup.nodes).map(NodeIndex);
         let live = nodes.filter(|node| ctx.is_up(*node) && !self.node(*node).is_stopped());
         live.collect()
     }
 
-    /// What can only be said once the run is over; the generations that `went_on` have had time to apply all
-    /// that they had committed.
+    /// Runs the checks that require the complete run. The generations in `went_on` have had time to
+    /// apply all their committed entries.
     pub(super) fn close(&mut self, went_on: &BTreeSet<Generation>) {
         for (command, outcome) in std::mem::take(&mut self.unchecked) {
-            // A member that crashed may have been the only one that had applied it, in a generation that has ended.
+            // If the generation has ended, the crashed member may have been the only one that
+            // applied the command.
             if let Outcome::Applied(version, _) = &outcome {
                 let agreed = self.harness.ledger.find(&version.generation);
                 let is_seen = agreed.is_some_and(|it| it.effects().contains_key(&command));
@@ -205,7 +208,7 @@ impl Cluster {
             let mut generations = self.harness.ledger.generations();
             assert!(
                 generations.any(|agreed| agreed.effects().contains_key(&command)),
-                "{call:?} was acknowledged, and nobody has applied it"
+                "{call:?} was acknowledged, but no member has applied it"
             );
         }
         self.harness.ledger.close();
@@ -297,7 +300,7 @@ impl Cluster {
         }
     }
 
-    /// A message has arrived, for a member or for one that was.
+    /// Delivers a message to a member, or to the responder of a departed member.
     fn arrived(&mut self, parcel: Parcel, ctx: &mut Ctx) {
         if !self.network.hears(&parcel) {
             return;
@@ -312,7 +315,7 @@ impl Cluster {
                 self.coverage.reach(rare::FORMER_ANSWERED);
                 self.network.send(to, from, *said, ctx);
             }
-            // The bond ends once the other is seen to miss nobody.
+            // The bond ends when the sender no longer seeks the departed member.
             Some(Reply::Part | Reply::Nothing) => {}
         }
     }
@@ -342,10 +345,10 @@ impl Cluster {
         ctx.deliver(node, told);
     }
 
-    /// Looks at a message before it is sent.
+    /// Inspects a message before it is sent.
     fn sends(&mut self, node: NodeIndex, to: NodeIndex, envelope: &Envelope) {
         let to = match envelope.relay {
-            // Looked at when its sender sent it.
+            // A relayed message was already inspected when its origin sent it.
             Some(Relay::From(_)) => return self.coverage.reach(rare::PASSED_ON),
             Some(Relay::To(addressee)) => peers::node(&addressee),
             Some(Relay::ToLeader) | None => to,
@@ -551,7 +554,8 @@ impl Environment<Driven> for Cluster {
                 }
             }
             Scheduled::Client(node) => {
-                // A node whose machine has stopped asks nothing; its application goes on with the node.
+                // A node whose state machine has stopped makes no requests, but its client
+                // continues after a restart.
                 let leads = self.node(node).seen.leads();
                 let preference = self.setup.preferences[node.0 as usize];
                 let next = self
@@ -621,5 +625,5 @@ impl Environment<Driven> for Cluster {
     }
 }
 
-/// The group that all nodes are in.
+/// The group that all nodes join.
 const GROUP: GroupId = unique_id!("raft scenarios");

@@ -1,4 +1,4 @@
-//! Inputs and entries as numbers, without their text.
+//! Computes digests and sizes of inputs without formatting them.
 
 use std::hash::{Hash, Hasher};
 
@@ -8,7 +8,7 @@ use smalti_consensus::{
 };
 use smalti_sim::trace::{TraceHasher, digest};
 
-/// The digest of an input for the trace.
+/// Returns the digest of an input for the trace.
 pub(super) fn of_input(input: &Input) -> u64 {
     match input {
         Input::Bonded(peer) => digest(&(1u8, peer)),
@@ -213,7 +213,7 @@ fn payload(payload: &Payload, to: &mut TraceHasher) {
     }
 }
 
-/// About as many bytes as a message takes on the wire.
+/// Returns the approximate size of a message on the wire, in bytes.
 pub(super) fn len_of(envelope: &Envelope) -> usize {
     const FIXED: usize = 80;
     let sum = |entries: &[Entry]| entries.iter().map(Entry::size).sum::<usize>();

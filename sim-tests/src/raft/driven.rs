@@ -1,4 +1,4 @@
-//! A member's machine and its driver, which remembers what it has handed over since it last took outputs.
+//! The driver of a member's state machine, which records the inputs since it last polled outputs.
 
 use std::ops::Deref;
 use std::time::Duration;
@@ -13,55 +13,56 @@ use smalti_consensus::{
     Term, Vote,
 };
 
-/// A machine and its driver.
+/// A state machine and its driver.
 pub(super) struct Driven {
     raft: GroupMachine<Registers>,
-    /// How long inputs are collected before outputs are taken; zero: after each input.
+    /// The time for which inputs are batched before outputs are polled. With zero, outputs are
+    /// polled after each input.
     collects: Duration,
-    /// When outputs are taken of what was handed over.
+    /// The end of the current batch.
     until: Option<Instant>,
     heard: Vec<Heard>,
-    /// Whether the machine was told of a time since outputs were last taken.
+    /// Whether the state machine has handled a timeout since outputs were last polled.
     is_timed: bool,
     is_drained: bool,
 }
 
-/// What a machine was handed, as far as its promises rest on it.
+/// The part of an input that can justify a member's decisions.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Heard {
-    /// A bond was made or has ended.
+    /// A bond was established or has ended.
     Bond(PeerId),
     Message(Letter),
     Read(ReadId),
     Other,
 }
 
-/// What one member said to another.
+/// A summary of a received message and its envelope.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Letter {
     pub(super) from: Member,
     pub(super) run: Run,
     pub(super) to: Option<Incarnation>,
     pub(super) generation: Option<Generation>,
-    /// A third member has passed it on.
+    /// Whether a third member has relayed the message.
     pub(super) is_relayed: bool,
     pub(super) said: Said,
 }
 
-/// The gist of a message.
+/// The relevant contents of a message.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Said {
     Hello,
     /// A message that is processed in any generation.
     Generations,
-    /// Something of a snapshot.
+    /// A message of a snapshot transfer.
     Snapshot,
     /// A vote was granted.
     Vote {
         term: Term,
         pre: bool,
     },
-    /// An append, with the index of its last entry, or of the one that it follows where it has none.
+    /// An append. `end` is the index of its last entry, or its previous index if it has no entries.
     Append {
         term: Term,
         end: Index,
@@ -87,17 +88,17 @@ impl Driven {
         }
     }
 
-    /// Whether something was handed over of which the outputs have not been taken.
+    /// Returns whether a batch of inputs is open, whose outputs have not been polled yet.
     pub(super) const fn is_collecting(&self) -> bool {
         self.until.is_some()
     }
 
-    /// What was handed over, in order, before the outputs that were taken last.
+    /// Returns the inputs that preceded the last polled outputs, in order.
     pub(super) fn heard(&self) -> &[Heard] {
         &self.heard
     }
 
-    /// The one thing that was handed over, where there was no other and no time had come.
+    /// Returns the input of the step, if the step had exactly one input and no timeout.
     pub(super) fn heard_alone(&self) -> Option<&Heard> {
         match &self.heard[..] {
             [heard] if !self.is_timed => Some(heard),
@@ -139,7 +140,7 @@ fn letter(peer: PeerId, envelope: &Envelope) -> Letter {
     let said = match &envelope.message {
         Message::Hello(_) => Said::Hello,
         Message::Merge(_) | Message::Recovery(_) | Message::Kept(_) => Said::Generations,
-        // A member that goes over to another generation fetches its state first.
+        // A member that switches to another generation fetches that generation's state first.
         Message::FetchManifest
         | Message::FetchState { .. }
         | Message::Manifest(_)
@@ -273,7 +274,7 @@ mod tests {
         sent.sort_unstable();
         let mut expected = others.to_vec();
         expected.sort_unstable();
-        assert_eq!(sent, expected, "each is told who it is");
+        assert_eq!(sent, expected, "each peer receives a hello");
         assert_eq!(driven.heard().len(), 2);
         assert!(!driven.is_collecting() && driven.heard_alone().is_none());
     }

@@ -1,10 +1,14 @@
-//! What a member has heard: whatever it claims must follow from it.
+//! Checks that the messages that a member has received justify its decisions.
 //!
-//! A member that leads has been sent the votes of a majority, for that term and in this life; what a leader
-//! commits was acknowledged to it by a majority; a follower acknowledges no more than its leader has sent it; a read is answered once a majority has answered something
-//! that was sent after the read came; and what was meant for another life, or said by one that is not the
-//! present one, or in another generation, changes nothing. What goes wrong otherwise takes much luck; that
-//! the evidence is missing can be seen at once.
+//! - A leader has received the votes of a majority, for its term and in its current run.
+//! - A leader commits only entries that a majority has acknowledged to it.
+//! - A follower acknowledges only entries that its leader has sent.
+//! - A read is answered only after a majority has responded to a message sent after the request.
+//! - A message has no effect if it is for another incarnation, from an outdated incarnation, or
+//!   from another generation.
+//!
+//! A violation causes harm only in rare schedules, but the missing evidence is detected
+//! immediately.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,38 +26,40 @@ use super::peers::{self, NODES_MAX};
 use super::recoveries::Successors;
 use super::watch::Watch;
 
-/// What one life of a node has heard.
+/// The messages that a node has received in its current run.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Evidence {
-    /// The incarnation that each peer has last said it is, since the bond with it was made.
+    /// The incarnation that each peer last announced on its current bond.
     known: [Option<Incarnation>; NODES_MAX],
-    /// Whether a third member has passed on that it is another one. That may be late, and then the member does not go by it.
+    /// Whether a relayed hello has announced a different incarnation of each peer. The member
+    /// ignores such a hello if it is stale.
     doubted: [bool; NODES_MAX],
-    /// Of which run of each peer it has last heard.
+    /// The last known run of each peer.
     runs: [Option<Run>; NODES_MAX],
-    /// The members that have granted a vote for a term, or (`true`) have said that they would.
+    /// The granted votes, as the term, whether it is a pre-vote, and the voter.
     votes: BTreeSet<(Term, bool, Member)>,
-    /// How far the appends of each term went.
+    /// The highest index that the appends of each term have reached.
     appended: BTreeMap<Term, Index>,
-    /// The acknowledgements that it has sent in this step.
+    /// The acknowledgements that the member has sent in this step.
     acknowledged: Vec<(Term, Index)>,
-    /// Of a leader: how far each member has acknowledged, and the latest round that it has answered.
+    /// For a leader, the highest index and the latest round that each member has acknowledged.
     followed: BTreeMap<Member, (Index, u64)>,
-    /// In which life and term it last sent appends, the latest round of them, and the one before the present
-    /// step.
+    /// The incarnation and the term in which the member last sent appends. The next two fields are
+    /// the latest round of those appends, now and before the current step.
     leading: Option<(Incarnation, Term)>,
     round: u64,
     round_before: u64,
-    /// Reads that came while it led, each with the latest round before it.
+    /// The reads that arrived while the member was the leader, each with the latest round before
+    /// it.
     asked: BTreeMap<(Member, u64), u64>,
-    /// Those that were answered in this step.
+    /// The reads that were answered in this step.
     told: Vec<(Member, u64)>,
-    /// Answers to messages that were sent in this step.
+    /// The number of responses that were sent in this step.
     answers: u32,
 }
 
 impl Evidence {
-    /// The member sends a message.
+    /// Records a message that the member sends.
     pub(super) fn sends(&mut self, from: Incarnation, to: Member, message: &Message) {
         match message {
             Message::Append(append) => {
@@ -79,12 +85,12 @@ impl Evidence {
         }
     }
 
-    /// Of which run of `node` it has last heard.
+    /// Returns the last run of `node` that the member knows of.
     pub(super) const fn run_of(&self, node: NodeIndex) -> Option<Run> {
         self.runs[node.0 as usize]
     }
 
-    /// The member answers a read of its own node.
+    /// Records that the member answers a local read.
     pub(super) fn reads(&mut self, me: Member, read: ReadId) {
         self.told.push((me, read.0));
     }
@@ -118,8 +124,8 @@ impl Evidence {
         }
     }
 
-    /// Whether a message means nothing to the member: it is for another life, of another one than the peer
-    /// says it is in, or of another generation.
+    /// Returns whether the member must ignore a message, because it is for another incarnation,
+    /// from an incarnation that the peer has not announced, or from another generation.
     fn is_void(&self, letter: &Letter, watch: &Seen<'_>, status: &Status<'_>) -> bool {
         let mine = [watch.me, Some(status.me)];
         let is_for_us = mine
@@ -134,7 +140,7 @@ impl Evidence {
         !is_for_us || !is_present || !(is_ours || is_for_any)
     }
 
-    /// The latest round of the term that the member leads, before this step.
+    /// Returns the latest round that the leader sent in its term before this step.
     fn since(&self, status: &Status<'_>) -> u64 {
         if self.leading == Some((status.me.incarnation, status.term)) {
             self.round_before
@@ -167,11 +173,11 @@ impl Evidence {
     }
 }
 
-/// What a member was before a step.
+/// The status of a member before a step.
 struct Seen<'a> {
     me: Option<Member>,
     generation: Option<Generation>,
-    /// It led the term that it leads now.
+    /// Whether the member was the leader before the step and still is, in the same term.
     led: bool,
     configuration: &'a Configuration,
 }
@@ -247,9 +253,10 @@ impl Watched<'_> {
         evidence.round_before = evidence.round;
     }
 
-    /// A message that means nothing has come alone.
+    /// Checks that a step has no effect if its only input is a message that must be ignored.
     fn nothing_changes(&self, letter: &Letter, status: &Status<'_>, answers: u32) {
-        // Time changes what candidates and leaders do, whatever comes; and who leaves may be done with it.
+        // Candidates and leaders react to elapsed time on any input, and a leaving member may
+        // finish leaving.
         let was_nobodys = self.before.role == Role::Forming || self.before.generation.is_none();
         if was_nobodys
             || self.before.leads()
@@ -274,12 +281,13 @@ impl Watched<'_> {
         );
         assert!(
             before == after && answers == 0,
-            "{} goes by {letter:?}, which is for another life of it, of an earlier one of the peer, or of another generation: from {before:?} to {after:?}, with {answers} answers",
+            "{} acts on {letter:?}, which has the wrong incarnation or generation: from \
+             {before:?} to {after:?}, with {answers} responses",
             self.node
         );
     }
 
-    /// A candidate or leader has the votes for it.
+    /// Checks that a new candidate has a quorum of pre-votes, and a new leader a quorum of votes.
     fn is_elected(&self, machine: &Driven, evidence: &Evidence) {
         let status = machine.status();
         let is_news = (self.before.role, self.before.term) != (status.role, status.term);
@@ -292,7 +300,7 @@ impl Watched<'_> {
         if is_creator && status.term == Term(1) {
             return;
         }
-        // It goes on alone from what is left of the one before.
+        // The creator of a recovered generation leads it without an election.
         let parentage = status.generation.and_then(|of| self.successors.find(&of));
         if parentage.is_some_and(|it| it.creator == self.node) && self.watch.is_reborn {
             return;
@@ -311,33 +319,34 @@ impl Watched<'_> {
             has(true)
                 || is_handed_over
                 || (self.before.role, self.before.term) == (Role::Candidate, status.term),
-            "{} stands for term {}, and no majority has told it that it would vote for it: {:?}",
+            "{} starts an election for term {} without a quorum of pre-votes: {:?}",
             self.node,
             status.term,
             evidence.votes
         );
         assert!(
             status.role != Role::Leader || has(false),
-            "{} leads term {}, and no majority has told it that it votes for it: {:?}",
+            "{} leads term {} without a quorum of votes: {:?}",
             self.node,
             status.term,
             evidence.votes
         );
     }
 
-    /// A follower acknowledges only entries that the leader has sent: of the rest of its log it cannot know whether the leader has the same.
+    /// Checks that a follower acknowledges only entries that the leader has sent. The follower
+    /// cannot know whether the rest of its log matches the leader's.
     fn was_sent(&self, evidence: &Evidence) {
         for (term, index) in &evidence.acknowledged {
             let appended = evidence.appended.get(term);
             assert!(
                 appended >= Some(index),
-                "{} acknowledges {index} in term {term}, whose appends went up to {appended:?}",
+                "{} acknowledges {index} in term {term}, whose appends only reached {appended:?}",
                 self.node
             );
         }
     }
 
-    /// What a leader commits was acknowledged, and what it reads was confirmed.
+    /// Checks that a quorum has acknowledged the leader's commits and confirmed its reads.
     fn is_followed(&self, status: &Status<'_>, seen: &Seen<'_>, evidence: &Evidence) {
         let configurations = [status.configuration, seen.configuration];
         let is_so = |is: &dyn Fn(Index, u64) -> bool| {
@@ -349,7 +358,7 @@ impl Watched<'_> {
         if seen.led && status.commit > self.before.commit {
             assert!(
                 is_so(&|matched, _| matched >= status.commit),
-                "{} commits {}, and no majority has told it that it has it: {:?}",
+                "{} commits {} without acknowledgements from a quorum: {:?}",
                 self.node,
                 status.commit,
                 evidence.followed
@@ -361,7 +370,8 @@ impl Watched<'_> {
             };
             assert!(
                 is_so(&|_, round| round > *since),
-                "{} answers the read {read:?}, which came after round {since}, and no majority has answered a later one: {:?}",
+                "{} answers the read {read:?}, which arrived after round {since}, but no quorum \
+                 has acknowledged a later round: {:?}",
                 self.node,
                 evidence.followed
             );

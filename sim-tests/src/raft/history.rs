@@ -1,8 +1,9 @@
-//! Whether what the applications saw of each generation is linearizable.
+//! Checks that the client history of each generation is linearizable.
 //!
-//! The log says in which order commands took effect, and the index of a read where it belongs among them.
-//! Where this order explains all outputs and agrees with real time, it is the proof. Where it does not, the
-//! checker looks for another, and shows what cannot be explained.
+//! The log defines the order of commands, and the index of a read places it among them. If this
+//! order explains all outputs and is consistent with real time, it is a valid linearization.
+//! Otherwise, the linearizability checker searches for another order and reports the operations
+//! that it cannot explain.
 
 use std::collections::BTreeMap;
 
@@ -15,12 +16,13 @@ use smalti_sim::time::SimTime;
 use super::clients::{Clients, End};
 use super::recoveries::{Successors, command_of};
 
-/// Judges the history of each generation; where the log explains it, the checker is asked as well only if
-/// that is to be done `thoroughly`. What nobody knows the outcome of belongs to those in which it
-/// was seen to be applied.
+/// Checks the history of each generation.
+///
+/// If the log order explains a history, the linearizability checker runs only if `thoroughly` is
+/// set. A command with an unknown outcome belongs to the generations in which it was applied.
 ///
 /// # Errors
-/// What in a history cannot be explained.
+/// Returns a description of the operations that cannot be explained.
 pub(super) fn check(
     clients: &Clients,
     ledger: &Ledger,
@@ -34,30 +36,30 @@ pub(super) fn check(
             return Err(format!("{generation}: {cause}; {explained}"));
         }
         if thoroughly && let verdict @ CheckResult::NotLinearizable(_) = judge(&accesses, first) {
-            return Err(format!("{generation}: the log explains all, but {verdict}"));
+            return Err(format!("{generation}: the log order explains the history, but {verdict}"));
         }
     }
     Ok(())
 }
 
-/// What an application did and saw.
+/// A client operation and its result.
 #[derive(Clone, Copy, Debug)]
 struct Access {
     key: u8,
     /// `None` for a read.
     change: Option<Operation>,
-    /// Where it took effect, or what a read showed.
+    /// The index at which the command took effect, or the applied index that the read observed.
     index: Index,
-    /// The number of the command: those of one entry are all of one client, and in its order.
+    /// The sequence number of the command. All commands of an entry are from one client, in order.
     number: u32,
-    /// The value before it, as the log has it.
+    /// The previous value according to the log.
     before: u64,
     called: SimTime,
-    /// What its caller was told, and when.
+    /// The value that the caller received, and the time of the response.
     returned: Option<(u64, SimTime)>,
 }
 
-/// What was done to each generation and took effect there.
+/// Returns the operations that took effect in each generation.
 fn accesses(clients: &Clients, ledger: &Ledger) -> BTreeMap<Generation, Vec<Access>> {
     let mut accesses = BTreeMap::<Generation, Vec<Access>>::new();
     let ids = clients.calls.iter().map(|call| (call.command.id, call));
@@ -103,7 +105,7 @@ fn accesses(clients: &Clients, ledger: &Ledger) -> BTreeMap<Generation, Vec<Acce
     accesses
 }
 
-/// Whether the order of the log explains all, where the registers held `first` before it.
+/// Checks that the log order explains all operations, given the initial register values `first`.
 fn follows_the_log(accesses: &[Access], first: &BTreeMap<u8, u64>) -> Result<(), String> {
     // A read comes after the command at its index.
     let mut order: Vec<&Access> = accesses.iter().collect();
@@ -119,7 +121,8 @@ fn follows_the_log(accesses: &[Access], first: &BTreeMap<u8, u64>) -> Result<(),
             *value = change.of(*value);
         }
     }
-    // What ended before another began comes first in the log. Of what happens at one moment, calls first.
+    // An operation that returned before another was called must precede it in the log. At equal
+    // times, calls sort before returns.
     let mut events: Vec<(SimTime, bool, usize)> = Vec::new();
     for (place, access) in order.iter().enumerate() {
         events.push((access.called, false, place));
@@ -138,7 +141,7 @@ fn follows_the_log(accesses: &[Access], first: &BTreeMap<u8, u64>) -> Result<(),
             continue;
         };
         let (before, access) = (order[before], order[place]);
-        // Reads of one state may come in any order.
+        // Reads of the same state may be in any order.
         if before.index > access.index || access.change.is_some() {
             return Err(format!("{access:?} was called after {before:?} had ended"));
         }
@@ -146,7 +149,7 @@ fn follows_the_log(accesses: &[Access], first: &BTreeMap<u8, u64>) -> Result<(),
     Ok(())
 }
 
-/// What the checker says of a history that the log does not explain.
+/// Returns the checker's result for a history that the log order does not explain.
 fn explain(accesses: &[Access], first: BTreeMap<u8, u64>) -> String {
     match judge(accesses, first) {
         CheckResult::Linearizable => "another order explains it".to_owned(),
@@ -154,11 +157,11 @@ fn explain(accesses: &[Access], first: BTreeMap<u8, u64>) -> String {
     }
 }
 
-/// What the checker says of a history, of which it does not see the log.
+/// Runs the linearizability checker, which does not know the log order.
 fn judge(accesses: &[Access], first: BTreeMap<u8, u64>) -> CheckResult<Registers> {
     let mut history = History::new();
-    // A node has several operations open at once: each is a client of its own, so that times alone tell
-    // what came before what.
+    // A node has several concurrent operations. Each operation is modelled as a separate client, so
+    // that only times constrain the order.
     for (number, access) in (0..).zip(accesses) {
         let Access { key, change, .. } = *access;
         let id = history.call(ClientId(number), Call { key, change }, access.called);
@@ -171,17 +174,17 @@ fn judge(accesses: &[Access], first: BTreeMap<u8, u64>) -> CheckResult<Registers
         .check(&history)
 }
 
-/// Steps of the search for each register.
+/// The maximum number of search steps per register.
 const STEPS_MAX: u64 = 200_000;
 
-/// The registers, as their clients see them.
+/// The sequential specification of the registers.
 #[derive(Clone, Debug)]
 struct Registers {
-    /// What they held at first, where that is not 0.
+    /// The initial values. Missing registers hold 0.
     first: BTreeMap<u8, u64>,
 }
 
-/// What is done with a register: read, unless there is a change.
+/// An operation on a register, which is a read if `change` is `None`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Call {
     key: u8,
@@ -190,7 +193,7 @@ struct Call {
 
 impl Model for Registers {
     type Op = Call;
-    /// The value before.
+    /// The previous value.
     type Output = u64;
     type State = u64;
     type Key = u8;
@@ -238,7 +241,7 @@ mod tests {
             access(4, None, 6, 31, 32),
             access(3, None, 5, 19, 20),
         ];
-        // The last began when the second ended, at the same moment.
+        // The last operation was called at the same instant at which the second returned.
         assert_eq!(follows_the_log(&accesses, &BTreeMap::new()), Ok(()));
     }
 

@@ -1,4 +1,5 @@
-//! Groups of consensus machines: what they agree on, whatever goes wrong.
+//! Simulates groups of sans-IO consensus state machines, and checks their safety and liveness under
+//! faults.
 
 mod chaos;
 mod clients;

@@ -1,4 +1,4 @@
-//! Bonds between nodes, and messages over them.
+//! Simulates the bonds between nodes, and the delivery of messages over them.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,61 +13,62 @@ use super::cluster::{Ctx, Scheduled};
 use super::digests::len_of;
 use super::peers::peer;
 
-/// How messages travel.
+/// The delivery guarantees of the network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Carriage {
-    /// Each by itself: lost, duplicated, overtaken.
+    /// Messages are independent, and may be lost, duplicated or reordered.
     Datagrams,
-    /// In order and without loss, until the bond breaks: then what has not arrived is gone. A cut holds
-    /// messages back until it ends or the bond breaks.
+    /// Messages arrive in order and without loss until the bond breaks, which loses the messages in
+    /// flight. A partition holds messages back until it ends or the bond breaks.
     Streams,
 }
 
-/// How bonds behave.
+/// The behaviour of bonds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct BondRules {
     pub(super) carriage: Carriage,
-    /// A node gives a bond up once the peer was out of reach for so long.
+    /// The time after which a node drops its bond with an unreachable peer.
     pub(super) idle_timeout: Duration,
-    /// A group is told that the node of a bonded peer is silent once it was out of reach for so long; `None`: it never is, and hears
-    /// nothing of nodes.
+    /// The time after which a group is notified that a bonded peer is unreachable. With `None`, the
+    /// group receives no reachability notifications.
     pub(super) missed_after: Option<Duration>,
-    /// How often a bond that is made again follows the one before without an `Unbonded` between, in parts
-    /// per million.
+    /// The probability that a new bond replaces the previous one without an `Unbonded` input, in
+    /// parts per million.
     pub(super) replaced_ppm: u32,
 }
 
-/// One of two nodes that may have a bond.
+/// One node's view of a bond.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Side {
-    /// Which of their bonds it has, as far as it knows.
+    /// The number of the bond that the node believes it has.
     bond: Option<u32>,
-    /// It was told that the other is silent.
+    /// Whether the node was notified that the peer is unreachable.
     misses: bool,
 }
 
-/// Two nodes.
+/// The state of the bond between two nodes.
 #[derive(Debug, Default)]
 struct Pair {
-    /// Counts their bonds.
+    /// The number of the current bond.
     bond: u32,
-    /// By the order of their numbers.
+    /// The views of both nodes, lower node first.
     sides: [Side; 2],
-    /// When a bond that is being made is taken to have failed.
+    /// The deadline of the handshake in progress.
     made_by: Option<SimTime>,
     unreached_since: Option<SimTime>,
 }
 
-/// Messages from one node to another.
+/// The messages in one direction between two nodes.
 #[derive(Debug, Default)]
 struct Way {
-    /// When the last message of this bond arrives: the next one is not before it.
+    /// The bond and the arrival time of the last message. The next message on that bond cannot
+    /// arrive earlier.
     last_arrival: (u32, SimTime),
-    /// What a cut holds back.
+    /// The messages that a partition holds back.
     held: VecDeque<(u32, Envelope)>,
 }
 
-/// A message on its way.
+/// A message in flight.
 #[derive(Debug)]
 pub(super) struct Parcel {
     pub(super) from: NodeIndex,
@@ -76,7 +77,7 @@ pub(super) struct Parcel {
     pub(super) envelope: Envelope,
 }
 
-/// A bond that is made at one end.
+/// The completion of a handshake at one end.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Bonding {
     pub(super) node: NodeIndex,
@@ -84,7 +85,7 @@ pub(super) struct Bonding {
     bond: u32,
 }
 
-/// All bonds.
+/// The bonds and links between all nodes.
 pub(super) struct Network {
     nodes: u32,
     rules: BondRules,
@@ -93,7 +94,7 @@ pub(super) struct Network {
     rng: ChaCha8Rng,
 }
 
-/// Making a bond takes at most so long, or is tried again.
+/// The time after which an incomplete handshake is retried.
 const BONDING_LIMIT: Duration = Duration::from_secs(2);
 
 impl Network {
@@ -108,20 +109,20 @@ impl Network {
         }
     }
 
-    /// The place of what is about two nodes, and which side the first of them is.
+    /// Returns the index of a pair of nodes, and the side of `node` in that pair.
     fn place(&self, node: NodeIndex, other: NodeIndex) -> (usize, usize) {
         let (low, high) = (node.min(other), node.max(other));
         let place = low.0 * self.nodes + high.0;
         (place as usize, usize::from(node > other))
     }
 
-    /// Whether `node` has a bond with `other`, as far as it knows.
+    /// Returns whether `node` believes that it has a bond with `other`.
     pub(super) fn is_bonded(&self, node: NodeIndex, other: NodeIndex) -> bool {
         let (place, side) = self.place(node, other);
         self.pairs[place].sides[side].bond.is_some()
     }
 
-    /// The node has crashed: it knows of no bond.
+    /// Drops the bonds of a crashed node.
     pub(super) fn forget(&mut self, node: NodeIndex) {
         for other in (0..self.nodes)
             .map(NodeIndex)
@@ -137,14 +138,15 @@ impl Network {
         }
     }
 
-    /// The network has changed: bonds that were being made are begun anew.
+    /// Restarts the handshakes in progress after the network has changed.
     pub(super) fn hurry(&mut self) {
         for pair in &mut self.pairs {
             pair.made_by = None;
         }
     }
 
-    /// Looks which nodes reach each other: makes bonds and gives them up. Those that want no bond end it themselves.
+    /// Establishes and drops bonds according to which nodes can reach each other. Nodes that do not
+    /// `want` a bond close it without waiting for a timeout.
     pub(super) fn look(&mut self, want: impl Fn(NodeIndex, NodeIndex) -> bool, ctx: &mut Ctx) {
         for first in (0..self.nodes).map(NodeIndex) {
             for second in (first.0 + 1..self.nodes).map(NodeIndex) {
@@ -175,7 +177,7 @@ impl Network {
             pair.made_by = Some(now + BONDING_LIMIT);
             let bond = pair.bond;
             for (node, peer) in [(first, second), (second, first)] {
-                // A handshake is two ways, the last message of it a third.
+                // A handshake takes one round trip, plus one more message.
                 let delay =
                     ctx.faults().latency(first, second) * 2 + ctx.faults().latency(peer, node);
                 let bonding = Bonding { node, peer, bond };
@@ -205,7 +207,8 @@ impl Network {
         }
     }
 
-    /// Tells both that the other is silent, or heard again, where they have a bond and do not know it.
+    /// Notifies both bonded nodes that the peer has become unreachable or reachable, unless they
+    /// already know.
     fn tell(&mut self, first: NodeIndex, second: NodeIndex, misses: bool, ctx: &mut Ctx) {
         for (node, other) in [(first, second), (second, first)] {
             let (place, side) = self.place(node, other);
@@ -221,7 +224,7 @@ impl Network {
         }
     }
 
-    /// A bond has been made at one end.
+    /// Completes a handshake at one end.
     pub(super) fn bonded(&mut self, bonding: Bonding, ctx: &mut Ctx) {
         let Bonding {
             node,
@@ -244,7 +247,7 @@ impl Network {
         }
     }
 
-    /// Sends a message to a bonded peer; without a bond it is lost.
+    /// Sends a message to a bonded peer. Without a bond, the message is lost.
     pub(super) fn send(
         &mut self,
         from: NodeIndex,
@@ -260,7 +263,7 @@ impl Network {
             Carriage::Datagrams => {
                 let now = ctx.now();
                 let copies = ctx.faults().packet(now, from, to, len_of(&envelope));
-                // A corrupt datagram fails its checksum: it is lost.
+                // A corrupt datagram fails its checksum and is dropped.
                 if copies.corrupt.is_some() {
                     return;
                 }
@@ -294,7 +297,7 @@ impl Network {
     ) {
         let now = ctx.now();
         let sent = ctx.faults().reliable(now, from, to, len_of(&envelope));
-        // A stream on which nothing arrives for longer is given up, and another bond is made.
+        // A stream that stalls for longer would time out and be replaced by a new bond.
         let arrives = sent.arrives.min(now + self.rules.idle_timeout);
         let way = &mut self.ways[(from.0 * self.nodes + to.0) as usize];
         let (of, before) = way.last_arrival;
@@ -307,7 +310,7 @@ impl Network {
         Self::post(from, to, bond, envelope, arrives, ctx);
     }
 
-    /// Sends what a cut has held back, if it is over.
+    /// Sends the messages that a partition has held back, if the partition has ended.
     fn release(&mut self, from: NodeIndex, to: NodeIndex, ctx: &mut Ctx) {
         let place = (from.0 * self.nodes + to.0) as usize;
         if self.ways[place].held.is_empty() || ctx.faults().is_partitioned(from, to) {
@@ -335,8 +338,8 @@ impl Network {
         ctx.schedule(at, Scheduled::Arrived(parcel));
     }
 
-    /// A message has arrived. It is heard if its addressee has a bond with the sender, and on a stream if it has the bond
-    /// that the message was sent over.
+    /// Returns whether the receiver accepts a message. The receiver must have a bond with the
+    /// sender. With streams, it must be the bond on which the message was sent.
     pub(super) fn hears(&self, parcel: &Parcel) -> bool {
         let (place, side) = self.place(parcel.to, parcel.from);
         let bond = self.pairs[place].sides[side].bond;

@@ -1,19 +1,19 @@
-//! Which node a peer id belongs to.
+//! Maps between node indexes and peer ids.
 
 use smalti_base::id::{Digest, PeerId};
 use smalti_sim::NodeIndex;
 
-/// The id of a node. Not in the order of the numbers, which its last byte tells.
+/// Returns the peer id of a node. The last byte is the node's index, but ids do not sort by index.
 pub(super) fn peer(node: NodeIndex) -> PeerId {
     PEERS[node.0 as usize]
 }
 
-/// The node of an id.
+/// Returns the node that has this peer id.
 pub(super) fn node(peer: &PeerId) -> NodeIndex {
     NodeIndex(u32::from(peer.as_bytes()[31]))
 }
 
-/// Nodes at most.
+/// The maximum number of nodes.
 pub(super) const NODES_MAX: usize = 16;
 
 static PEERS: std::sync::LazyLock<[PeerId; NODES_MAX]> = std::sync::LazyLock::new(|| {

@@ -1,4 +1,4 @@
-//! What is drawn from the seed.
+//! Generates the parameters and the fault schedule of a run from its seed.
 
 use std::time::Duration;
 
@@ -17,68 +17,69 @@ use super::trials::{self, Beginning, Trials};
 use super::{settings, sparse};
 use crate::Options;
 
-/// Members at most, with those beyond the voters.
+/// The maximum number of members, including non-voters.
 pub(super) const MEMBERS_MAX: u32 = 9;
 
-/// How long things go wrong once the group may have been created.
+/// The duration of the fault phase.
 const TROUBLE: Duration = Duration::from_secs(25);
 
-/// In so many runs of a million all members leave but one.
+/// The probability that all members but one leave, in parts per million.
 const EXODUS_PPM: u32 = 50_000;
 
-/// Commands and reads in a small run, at most.
+/// The maximum number of commands and reads in a small run.
 const FEW_OPERATIONS: u64 = 40;
 
-/// Faults of disks, and of the power.
+/// The plan for disk faults and power failures.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct MorePlan {
-    /// Syncs that fail, with the crash and the restart after.
+    /// Failed syncs, each followed by a crash and a restart.
     failures: Option<Churn>,
     slow: Option<Churn>,
     full: Option<Churn>,
-    /// Crashes of several nodes, shortly one after the other.
+    /// Crashes of several nodes in quick succession.
     power: Option<Churn>,
 }
 
-/// What is drawn from the seed.
+/// The parameters of a run, which are derived from its seed.
 #[derive(Clone, Debug)]
 pub(super) struct Plan {
     pub(super) setup: Setup,
     faults: FaultPlan,
     more: MorePlan,
     trials: Trials,
-    /// Before this nothing goes wrong.
+    /// The start of the fault phase.
     calm_until: SimTime,
-    /// When the applications begin to ask for something.
+    /// The time at which the clients start.
     pub(super) clients_at: SimTime,
-    /// When each node starts.
+    /// The start time of each node.
     pub(super) starts: Vec<SimTime>,
     /// The nodes that leave the group, and when.
     pub(super) leaves: Vec<(SimTime, NodeIndex)>,
     /// The durable nodes that shut down gracefully, and when.
     pub(super) shutdowns: Vec<(SimTime, NodeIndex)>,
-    /// Whether some nodes stay broken to the end.
+    /// Whether some nodes stay faulty until the end of the run.
     pub(super) breaks_minority: bool,
-    /// Whose store is rolled back, and when.
+    /// The rollbacks of one node's store.
     pub(super) rollbacks: Option<Rollbacks>,
 }
 
 impl Plan {
-    /// What `options` leave open, the seed says.
+    /// Generates a plan. The seed determines everything that `options` does not specify.
     pub(super) fn draw(streams: &Streams, options: &Options) -> Self {
         Self::draw_with(streams, options, Trials::draw)
     }
 
-    /// The same, for two parts that begin apart and then meet.
+    /// Generates a plan in which two partitions create separate generations and then meet.
     pub(super) fn draw_meeting(streams: &Streams, options: &Options) -> Self {
         Self::draw_with(streams, options, Trials::draw_meeting)
     }
 
-    /// A plan of any kind for few members and few operations.
+    /// Generates a plan of any kind with few members and few operations.
     pub(super) fn draw_small(streams: &Streams, options: &Options) -> Self {
         let rng = &mut streams.stream("plan/kind");
         let (drawn, kind) = ([3, 3, 5][below(rng, 3) as usize], below(rng, 5));
-        // Of three, one is left when the majority is gone: it has nobody to disagree with.
+        // With three voters, losing the majority leaves a single member, which cannot disagree with
+        // any other.
         let voters = if kind == 3 { 5 } else { drawn };
         let options = &Options {
             nodes: options.nodes.or(Some(voters)),
@@ -183,13 +184,14 @@ impl Plan {
         }
     }
 
-    /// The same, with a member that forgets what it has promised, and no other that does.
+    /// Adds rollbacks of one member's store, and removes the faults that would make other members
+    /// lose state.
     pub(super) fn with_rollbacks(mut self, streams: &Streams) -> Self {
         let config = &mut self.setup.config;
         config.storage = StorageClass::Durable;
         config.recover_after = None;
         self.trials.orders.clear();
-        // It ends with a crash.
+        // This fault ends with a crash.
         self.trials.slow_creator = None;
         self.more.failures = None;
         self.more.full = None;
@@ -202,7 +204,8 @@ impl Plan {
         self
     }
 
-    /// The same with few operations, which begin where something happens, and with a snapshot after every few entries.
+    /// Limits the plan to few operations, which start at an interesting event. Half of the plans
+    /// also take a snapshot every few entries.
     fn with_few_operations(mut self, streams: &Streams) -> Self {
         let rng = &mut streams.stream("plan/small");
         let config = &mut self.setup.config;
@@ -213,7 +216,7 @@ impl Plan {
         let unit = config.election_timeout;
         let workload = &mut self.setup.workload;
         workload.operations_max = FEW_OPERATIONS;
-        // They take half an election timeout to 32 of them.
+        // The operations span between 0.5 and 32 election timeouts.
         workload.every = unit * (1 << below(rng, 7)) / 2 * self.setup.nodes / FEW_OPERATIONS as u32;
         let mut any_of = |times: &[SimTime]| {
             times
@@ -239,23 +242,23 @@ impl Plan {
             format!("{:?}", self.more),
             format!("{:?}", self.trials),
             format!(
-                "calm until {}, starts at {:?}, clients from {}",
+                "no faults until {}, starts at {:?}, clients from {}",
                 self.calm_until, self.starts, self.clients_at
             ),
             format!(
-                "leaves {:?}, shutdowns {:?}, a minority stays broken {}",
+                "leaves {:?}, shutdowns {:?}, faulty minority {}",
                 self.leaves, self.shutdowns, self.breaks_minority
             ),
             format!("{:?}", self.rollbacks),
         ]
     }
 
-    /// When operators have the group go on from what is left, and where.
+    /// Returns the times and the nodes of forced recoveries.
     pub(super) fn orders(&self) -> &[(SimTime, NodeIndex)] {
         &self.trials.orders
     }
 
-    /// What goes wrong, and when.
+    /// Generates the fault schedule.
     pub(super) fn schedule(&self, streams: &Streams) -> FaultSchedule {
         let nodes = self.setup.nodes;
         let calm = self.calm_until.since(SimTime::ZERO);
@@ -340,7 +343,7 @@ impl Plan {
         );
         schedule.events.sort_by_key(|event| event.at);
         for event in &mut schedule.events {
-            // Clocks are wrong from the start.
+            // Initial clock faults apply from the start.
             let is_clock = matches!(event.fault, Fault::Drift(..) | Fault::Jump(..));
             if !(is_clock && event.at == SimTime::ZERO) {
                 event.at = event.at + calm;
@@ -355,7 +358,7 @@ impl Plan {
         }
         schedule.events.sort_by_key(|event| event.at);
         if calm > Duration::ZERO {
-            // Loss and delay as well begin later.
+            // Packet loss and delay also start with the fault phase.
             let links = std::mem::replace(&mut schedule.links, quiet());
             let at = SimTime::from(calm);
             let place = schedule.events.partition_point(|event| event.at < at);
@@ -366,12 +369,12 @@ impl Plan {
     }
 }
 
-/// Draws faults that belong together, most often of one node, and how long after the first each comes. They
-/// last about so long.
+/// A generator of related faults, usually of one node, that last about the given duration. Each
+/// fault has an offset from the first.
 type DrawFaults<'a> =
     dyn FnMut(&mut ChaCha8Rng, NodeIndex, Duration) -> Vec<(Duration, Fault)> + 'a;
 
-/// A network at its best.
+/// Returns the link settings of a healthy network.
 pub(super) fn quiet() -> LinkFaults {
     LinkFaults::default().with_latency(Latency {
         min: Duration::from_millis(1),
@@ -380,8 +383,8 @@ pub(super) fn quiet() -> LinkFaults {
     })
 }
 
-/// Has members that catch up ask anew sooner than by default. Requests are lost, and the member that was asked is paused: others are asked in
-/// time for what is expected of them.
+/// Shortens the catch-up timeouts. If a request is lost or its source is paused, a member then
+/// retries with another source within the time limits of the checks.
 pub(crate) fn hasten_catching_up(config: &mut Config) {
     config.fetch_timeout = config.forward_timeout / 2;
     config.snapshot_request_timeout = config.forward_timeout / 2;
@@ -391,7 +394,7 @@ pub(crate) fn hasten_catching_up(config: &mut Config) {
 fn draw_config(rng: &mut ChaCha8Rng, voters: u32) -> Config {
     let mut config = Config::default();
     if !chance(rng, 200_000) {
-        // The same proportions, four to thirteen times as fast.
+        // These timeouts have similar proportions to the defaults, but are 4 to 13 times shorter.
         let unit = between(rng, Duration::from_millis(150), Duration::from_millis(500));
         config.election_timeout = unit;
         config.election_timeout_jitter = unit / 4 + between(rng, Duration::ZERO, unit);
@@ -422,7 +425,7 @@ fn draw_config(rng: &mut ChaCha8Rng, voters: u32) -> Config {
     config
 }
 
-/// Now and then nearly all leave, one soon after the other.
+/// Occasionally schedules all members but one to leave in quick succession.
 fn draw_exodus(streams: &Streams, members: u32, from: SimTime) -> Vec<(SimTime, NodeIndex)> {
     let mut rng = streams.stream("plan/exodus");
     if !chance(&mut rng, EXODUS_PPM) {
@@ -438,7 +441,7 @@ fn draw_exodus(streams: &Streams, members: u32, from: SimTime) -> Vec<(SimTime, 
     leaves.collect()
 }
 
-/// Draws up to three graceful shutdowns for some runs with durable storage.
+/// Generates up to three graceful shutdowns for some runs with durable storage.
 fn draw_shutdowns(streams: &Streams, setup: &Setup, from: SimTime) -> Vec<(SimTime, NodeIndex)> {
     let rng = &mut streams.stream("plan/shutdowns");
     if setup.config.storage != StorageClass::Durable || !chance(rng, 300_000) {
@@ -459,7 +462,8 @@ fn draw_bonds(rng: &mut ChaCha8Rng, config: &Config) -> BondRules {
         Carriage::Streams
     };
     let idle_timeout = between(rng, unit / 2, unit * 10);
-    // In every other run, and without a draw of its own: seeds mean what they did before.
+    // This is set in half of the runs. It consumes no random number, so that existing seeds keep
+    // their meaning.
     let is_told = idle_timeout.subsec_nanos().is_multiple_of(2);
     BondRules {
         carriage,
@@ -470,7 +474,7 @@ fn draw_bonds(rng: &mut ChaCha8Rng, config: &Config) -> BondRules {
 }
 
 fn draw_workload(rng: &mut ChaCha8Rng, members: u32) -> Workload {
-    // So many a second of all nodes together.
+    // The total number of operations per second of all nodes.
     let rate = [10, 30, 100, 200][below(rng, 4) as usize];
     let some = |rng: &mut ChaCha8Rng, ppm| if chance(rng, 500_000) { ppm } else { 0 };
     Workload {
@@ -485,7 +489,7 @@ fn draw_workload(rng: &mut ChaCha8Rng, members: u32) -> Workload {
     }
 }
 
-/// The classes that every run may have, in the times of this group.
+/// Generates the standard fault classes, scaled to the group's election timeout.
 fn draw_faults(rng: &mut ChaCha8Rng, config: &Config) -> FaultPlan {
     // Durations are scaled to the election timeout below.
     let mut plan = FaultPlan::swarm(rng).with_prolonged_max(Duration::ZERO);
@@ -504,10 +508,10 @@ fn draw_faults(rng: &mut ChaCha8Rng, config: &Config) -> FaultPlan {
         flapping.every = between(rng, unit / 10, unit);
         flapping.lasts = between(rng, unit / 50, unit / 2);
     }
-    // No wall clock is ever looked at.
+    // The state machines never read a wall clock.
     plan.jumps = None;
     plan.offset_max = Duration::ZERO;
-    // Latencies that leave room for an election, most of the time.
+    // In most runs, latencies are low enough for an election to succeed.
     if !chance(rng, 100_000) {
         let latency = &mut plan.links.latency;
         latency.min = latency.min.min(unit / 20);

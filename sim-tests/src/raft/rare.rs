@@ -1,17 +1,17 @@
-//! States that matter and are seldom reached.
+//! The coverage points of the Raft scenarios: important states that runs rarely reach.
 
-pub(super) const TAIL_AT_ELECTION: &str = "a leader was elected with entries not committed";
-pub(super) const TRUNCATED: &str = "entries that conflicted were cut off";
+pub(super) const TAIL_AT_ELECTION: &str = "a leader was elected with uncommitted entries";
+pub(super) const TRUNCATED: &str = "conflicting entries were truncated";
 pub(super) const RESTORED: &str = "a snapshot was installed";
 pub(super) const SOURCE_LOST: &str = "a node crashed while another fetched a snapshot from it";
 pub(super) const SERVED_BY_FOLLOWER: &str = "a follower served entries to another";
-pub(super) const PROMOTED: &str = "a member began to vote";
-pub(super) const DEMOTED: &str = "a member ceased to vote";
+pub(super) const PROMOTED: &str = "a member was promoted to voter";
+pub(super) const DEMOTED: &str = "a voter was demoted";
 pub(super) const VOTE_TRANSFERRED: &str = "a member that was shutting down transferred its vote";
-pub(super) const REPLACED: &str = "a voter was replaced by a later life of its peer";
-pub(super) const TRANSFERRED: &str = "leadership was handed over";
+pub(super) const REPLACED: &str = "a voter was replaced by a later incarnation of its peer";
+pub(super) const TRANSFERRED: &str = "leadership was transferred";
 pub(super) const VOTE_REMEMBERED: &str = "a second vote was refused after a restart";
-pub(super) const CRASHED_UNSYNCED: &str = "a node crashed with writes not durable";
+pub(super) const CRASHED_UNSYNCED: &str = "a node crashed with unsynced writes";
 pub(super) const WRITES_LOST: &str = "a crash lost writes";
 pub(super) const CRASHED_IN_STEP: &str = "a node crashed between two outputs of a step";
 pub(super) const SYNC_FAILED: &str = "a sync failed";
@@ -19,61 +19,61 @@ pub(super) const DISK_FULL: &str = "a disk was full";
 pub(super) const PRE_VOTE_REFUSED: &str = "a pre-vote was refused";
 pub(super) const STEPPED_DOWN: &str = "a leader stepped down within its term";
 pub(super) const TWO_LEADERS: &str = "a leader was elected while an older one still led";
-pub(super) const READ_AFTER_LEADING: &str = "a read of a leader was answered once it led no longer";
-pub(super) const READ_FAILED: &str = "a read was not answered in time";
-pub(super) const SESSION_LOST: &str = "a call ended unknown while its node went on";
-pub(super) const OUTPUT_LOST: &str = "a command was applied, but its output was gone";
-pub(super) const GAVE_UP: &str = "a command was given up and never applied";
-pub(super) const GAVE_UP_TOO_LATE: &str = "a command was given up and applied all the same";
+pub(super) const READ_AFTER_LEADING: &str = "a leader's read was answered after it lost leadership";
+pub(super) const READ_FAILED: &str = "a read timed out";
+pub(super) const SESSION_LOST: &str = "a call ended with an unknown outcome while its node kept running";
+pub(super) const OUTPUT_LOST: &str = "a command was applied, but its output was lost";
+pub(super) const GAVE_UP: &str = "a command was cancelled and never applied";
+pub(super) const GAVE_UP_TOO_LATE: &str = "a command was cancelled but still applied";
 pub(super) const DUPLICATE: &str = "a command was in the log twice";
-pub(super) const RESENT: &str = "a command was in the log, refused there, and applied later";
+pub(super) const RESENT: &str = "a committed command was rejected, and applied at a later index";
 pub(super) const CAUGHT_IN_CHANGE: &str =
-    "a change of voters was under way when those that it needed were lost";
+    "the voters required by a configuration change in progress were lost";
 pub(super) const UNCLEAR: &str =
-    "voters were known to some of a generation, and no majority of them lived";
-pub(super) const TOO_FEW_TO_CREATE: &str = "no group was created, and too few were left to do so";
+    "only some configurations of a generation had a live majority";
+pub(super) const TOO_FEW_TO_CREATE: &str = "no group was created, and too few nodes remained to create one";
 pub(super) const LEFT_GENERATION: &str =
     "a member without a log left a generation that had no quorum";
-pub(super) const LEFT_GROUP: &str = "a member left the group for good";
+pub(super) const LEFT_GROUP: &str = "a member left the group permanently";
 pub(super) const CREATED_AGAIN: &str = "there was more than one generation";
 pub(super) const SEALED: &str = "a generation yielded to another one";
 pub(super) const WINNER_KEPT: &str = "an operator chose the winner of a conflict";
 pub(super) const LOSER_KEPT: &str = "an operator chose the sealed generation of a conflict";
-pub(super) const REOPENED: &str = "a generation that had ended was reopened";
+pub(super) const REOPENED: &str = "a sealed generation was reopened";
 pub(super) const DISCARDED: &str = "a member discarded a generation for another";
 pub(super) const DISCARDED_WITH_DATA: &str =
     "a member discarded a generation in which commands had been applied";
 pub(super) const DISCARDED_EARLY: &str =
     "a member discarded a generation of which it had not applied everything";
-pub(super) const CALL_DISCARDED: &str = "a call ended with its generation";
+pub(super) const CALL_DISCARDED: &str = "a call ended because its generation was discarded";
 pub(super) const SEALED_IN_VAIN: &str = "a `Sealed` entry did not make the members switch";
-pub(super) const MERGED: &str = "two generations that could both go on became one";
-pub(super) const STALLED: &str = "a group stood still, and it was not proved that it had to";
-pub(super) const RECOVERED: &str = "a group was recovered, by proof";
+pub(super) const MERGED: &str = "two available generations merged";
+pub(super) const STALLED: &str = "a group lost quorum without proof that the loss was permanent";
+pub(super) const RECOVERED: &str = "a group was recovered with proof";
 pub(super) const RECOVERED_BY_ORDER: &str = "a group was recovered without proof";
 pub(super) const RECOVERED_UNKNOWING: &str =
-    "a group was recovered by proof while voters that nobody who took part knew of could go on";
+    "a group was recovered with proof while voters unknown to the participants could continue";
 pub(super) const FOLLOWED: &str =
-    "a member followed into a generation that was recovered from its own";
+    "a member switched to a generation that was recovered from its own";
 pub(super) const FOLLOWED_LATE: &str =
-    "a member followed that had not taken part in the recovery, with what it had";
-pub(super) const RECOVERY_LOST: &str = "something acknowledged was lost with a recovery";
+    "a member that had not participated in a recovery switched to the recovered generation";
+pub(super) const RECOVERY_LOST: &str = "a recovery lost an acknowledged write";
 pub(super) const FORK_MET: &str =
-    "a generation that was recovered and the one before it became one";
-pub(super) const ROLLED_BACK: &str = "a store was rolled back behind what its member had had";
+    "a recovered generation merged with its parent";
+pub(super) const ROLLED_BACK: &str = "a rollback removed log entries from a store";
 pub(super) const ROLLED_BACK_SPARED: &str =
-    "a store was not rolled back, since not all others would have noticed";
+    "a rollback was skipped because not all other members would have detected it";
 pub(super) const ROLLED_BACK_VOTE: &str =
-    "a store was rolled back from before a later term than its last";
+    "a rollback lowered the term of a store";
 pub(super) const ROLLED_BACK_COUNTED: &str =
-    "a member whose store had been rolled back began to vote again";
-pub(super) const PASSED_ON: &str = "a message went by a third member";
-pub(super) const ALL_WENT_ON: &str = "all members wrote while few reached each other";
-pub(super) const FORMER_ANSWERED: &str = "a node that had left answered for what it was";
-pub(super) const EXTINCT: &str = "a generation lost too many voters for good";
-pub(super) const MINORITY_BROKEN: &str = "some nodes stayed broken to the end";
+    "a member whose store had been rolled back became a voter again";
+pub(super) const PASSED_ON: &str = "a message was relayed by a third member";
+pub(super) const ALL_WENT_ON: &str = "all members wrote in a partially connected network";
+pub(super) const FORMER_ANSWERED: &str = "a departed member responded to a message";
+pub(super) const EXTINCT: &str = "a generation lost its majority permanently";
+pub(super) const MINORITY_BROKEN: &str = "some nodes stayed faulty until the end";
 
-/// All of them.
+/// The coverage points of `raft-chaos`.
 pub(super) const ALL: &[&str] = &[
     TAIL_AT_ELECTION,
     TRUNCATED,
@@ -129,7 +129,7 @@ pub(super) const ALL: &[&str] = &[
     MINORITY_BROKEN,
 ];
 
-/// Those of stores that are rolled back.
+/// The coverage points of `raft-rolled-back`.
 pub(super) const OF_ROLLED_BACK: &[&str] = &[
     TAIL_AT_ELECTION,
     TRUNCATED,
@@ -142,7 +142,7 @@ pub(super) const OF_ROLLED_BACK: &[&str] = &[
     ROLLED_BACK_COUNTED,
 ];
 
-/// Those of groups that were created apart.
+/// The coverage points of `raft-meetings`.
 pub(super) const OF_MEETINGS: &[&str] = &[
     SEALED,
     WINNER_KEPT,
@@ -156,7 +156,7 @@ pub(super) const OF_MEETINGS: &[&str] = &[
     MERGED,
 ];
 
-/// Those that few operations are enough for.
+/// The coverage points of `raft-small`, which require only a few operations.
 pub(super) const OF_SMALL: &[&str] = &[
     TAIL_AT_ELECTION,
     TRUNCATED,
@@ -167,7 +167,8 @@ pub(super) const OF_SMALL: &[&str] = &[
     RECOVERED,
 ];
 
-/// Those that excuse a run from showing that a group goes on, and how many runs of a million may have each.
+/// The coverage points that exempt a run from the liveness check, each with its maximum frequency
+/// in runs per million.
 pub(super) const EXCUSES: &[(&str, u32)] = &[
     (CAUGHT_IN_CHANGE, 5_000),
     (UNCLEAR, 10_000),
@@ -176,7 +177,7 @@ pub(super) const EXCUSES: &[(&str, u32)] = &[
     (RECOVERED_UNKNOWING, 10_000),
 ];
 
-/// The same where majorities crash more often.
+/// The exemptions for scenarios in which majorities crash more often.
 pub(super) const EXCUSES_OF_MEETINGS: &[(&str, u32)] = &[
     (CAUGHT_IN_CHANGE, 5_000),
     (UNCLEAR, 10_000),

@@ -1,4 +1,4 @@
-//! Generations that go on from others: what they inherit, and that those end with it.
+//! Checks recovered generations: the state that they inherit, and that their parents have ended.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,23 +16,25 @@ use super::cluster::Cluster;
 use super::{peers, rare};
 use crate::Coverage;
 
-/// Where a generation comes from.
+/// The origin of a recovered generation.
 #[derive(Clone, Debug)]
 pub(super) struct Parentage {
     parent: Generation,
-    /// Where the log ended that it goes on from.
+    /// The end of the parent's log, from which the generation continues.
     at: Position,
     is_proved: bool,
-    /// The node that created it.
+    /// The node that created the generation.
     pub(super) creator: NodeIndex,
-    /// By whose word, where it is proved.
+    /// The members whose promises prove the recovery, if it is proved.
     word: BTreeSet<Member>,
-    /// The registers, and the last command of each client, that it began with; `None` until the creator was seen.
+    /// The initial register values and the last command of each client, or `None` until the creator
+    /// has been observed.
     inherited: Option<(BTreeMap<u8, u64>, BTreeMap<u32, u32>)>,
 }
 
 impl Parentage {
-    /// The creator has gone on, with this state. It may have applied more by now: its effects from `seen` on say what.
+    /// Derives the inherited state from the creator's `state`. The creator may have applied more
+    /// commands since the recovery, so its effects from `seen` on are undone.
     fn inherits(&mut self, state: &Registers, seen: usize) {
         let (mut values, mut clients) = (state.values().clone(), state.clients().clone());
         let effects = state.effects();
@@ -52,22 +54,23 @@ impl Parentage {
     }
 }
 
-/// The command that a state machine has applied.
+/// Decodes a command that a state machine has applied.
 pub(super) fn command_of(bytes: &[u8]) -> Command {
-    Command::decode(bytes).expect("only clients of ours send commands")
+    Command::decode(bytes).expect("only the scenario's clients send commands")
 }
 
-/// The generations that go on from others.
+/// The recovered generations.
 #[derive(Default)]
 pub(super) struct Successors(BTreeMap<Generation, Parentage>);
 
 impl Successors {
-    /// Where a generation comes from, if it goes on from another.
+    /// Returns the origin of a generation, if it was recovered from another.
     pub(super) fn find(&self, generation: &Generation) -> Option<&Parentage> {
         self.0.get(generation)
     }
 
-    /// A node is seen in a generation for the first time; its state machine had so many effects before.
+    /// Records the inherited state when the creator is first observed in a generation. `seen` is
+    /// the number of effects that its state machine had before the step.
     pub(super) fn begins(
         &mut self,
         generation: &Generation,
@@ -83,13 +86,14 @@ impl Successors {
         }
     }
 
-    /// The registers that a generation began with.
+    /// Returns the initial register values of a generation.
     pub(super) fn first_values(&self, generation: &Generation) -> BTreeMap<u8, u64> {
         let inherited = self.find(generation).and_then(|it| it.inherited.as_ref());
         inherited.map_or_else(BTreeMap::new, |(values, _)| values.clone())
     }
 
-    /// By whose word a generation has a child, from which `of` goes on or which it is; `None` where that was not proved.
+    /// Returns the participants in the recovery of the child of `parent` that is `of` or an
+    /// ancestor of `of`. Returns `None` if that recovery was not proved.
     fn word_of_child(&self, parent: &Generation, of: &Generation) -> Option<&BTreeSet<Member>> {
         let mut at = *of;
         loop {
@@ -101,8 +105,9 @@ impl Successors {
         }
     }
 
-    /// Whether what was made by proof of the generation of `version` has the command there. A member that does not vote may
-    /// hear late that it was committed in time.
+    /// Returns whether the generation of `version` has proved successors, and all of them have
+    /// inherited the commands at `version`. A non-voter may learn late of a commit that preceded
+    /// the recovery.
     pub(super) fn have(&self, version: &Version, ledger: &Ledger) -> bool {
         let Some(agreed) = ledger.find(&version.generation) else {
             return false;
@@ -117,7 +122,7 @@ impl Successors {
             && successors.all(|successor| here.iter().all(|id| successor.has_inherited(*id)))
     }
 
-    /// What was acknowledged and is not there any more.
+    /// Reports the coverage point for recoveries that lost acknowledged writes.
     pub(super) fn note_losses(&self, ledger: &Ledger, coverage: &mut Coverage) {
         for parentage in self.0.values() {
             let parent = ledger.find(&parentage.parent);
@@ -129,19 +134,20 @@ impl Successors {
     }
 }
 
-/// The words that members have given on recovers: to do nothing more for the generation that is recovered.
+/// The promises of members to stop participating in a generation that is being recovered.
 #[derive(Default)]
 pub(super) struct Words {
-    /// The members that take part, by the round of the question.
+    /// The participants of each probe round.
     asked: BTreeMap<u64, BTreeSet<Member>>,
-    /// The members that have given their word, of which generation, and which members took part.
+    /// The members that have promised, each with the generation and the participants.
     given: BTreeMap<Member, (Generation, BTreeSet<Member>)>,
-    /// The members that have asked for words last, and so given their own, of which generation, and which members were to take part.
+    /// The latest request for promises of each member, with the generation and the participants. A
+    /// request is also a promise of its sender.
     asking: BTreeMap<Member, (Generation, BTreeSet<Member>)>,
 }
 
 impl Words {
-    /// A member says something.
+    /// Records the promise in a message, or checks that the message does not break a promise.
     pub(super) fn says(&mut self, member: Member, envelope: &Envelope, ledger: &Ledger) {
         match &envelope.message {
             Message::Recovery(recover) => match &**recover {
@@ -174,14 +180,14 @@ impl Words {
                 let Some((of, participants)) = self.given.get(&member) else {
                     return;
                 };
-                // Where another turns up that has a log the word was given by mistake. Incarnations that were over by
-                // then are none of those.
+                // If a non-participant turns out to have a log, the promise was made in error.
+                // Earlier incarnations of the participants do not count.
                 let is_known = |other: &Member| participants.iter().any(|it| it.peer == other.peer);
                 let agreed = ledger.find(of);
                 let is_wrong = agreed.is_some_and(|it| !it.members().iter().all(is_known));
                 assert!(
                     is_wrong || envelope.generation != Some(*of),
-                    "{member} has given its word to do nothing more for {of}, and says {:?}",
+                    "{member} has promised to stop participating in {of}, but sends {:?}",
                     envelope.message
                 );
             }
@@ -189,13 +195,14 @@ impl Words {
         }
     }
 
-    /// A node has begun another run, in which it knows nothing of the word that it gave.
+    /// Forgets the promises of a node, which do not survive a restart.
     pub(super) fn forgets(&mut self, peer: &PeerId) {
         self.given.retain(|member, _| member.peer != *peer);
         self.asking.retain(|member, _| member.peer != *peer);
     }
 
-    /// By whose word a node creates what goes on from a generation: by its own alone where it has asked nobody.
+    /// Returns the participants with which a node recovers a generation. If the node has requested
+    /// no promises, it is the only participant.
     fn of_creator(&self, peer: &PeerId, of: &Generation, me: Option<Member>) -> BTreeSet<Member> {
         let words = self.asking.iter();
         let mut words = words.filter(|(member, (it, _))| member.peer == *peer && it == of);
@@ -203,7 +210,7 @@ impl Words {
         word.unwrap_or_else(|| me.into_iter().collect())
     }
 
-    /// Whether a node has given its word with just these.
+    /// Returns whether a node has made a promise with exactly these participants.
     fn has_given(&self, peer: &PeerId, of: &Generation, with: &BTreeSet<Member>) -> bool {
         let words = self.given.iter().chain(&self.asking);
         let mut words = words.filter(|(member, (it, _))| member.peer == *peer && it == of);
@@ -211,7 +218,7 @@ impl Words {
     }
 }
 
-/// A member has gone over from a generation to one that goes on from it.
+/// Checks and records a member's switch to a generation that was recovered from its own.
 pub(super) fn recovered(cluster: &mut Cluster, node: NodeIndex, recovered: &Recovery) {
     let Cluster {
         harness,
@@ -249,12 +256,14 @@ pub(super) fn recovered(cluster: &mut Cluster, node: NodeIndex, recovered: &Reco
         coverage.reach(rare::FOLLOWED_LATE);
         return;
     }
-    // It has given its word before the other was created: all that it knew to be committed is there.
+    // The member promised before the new generation was created, so that generation must have every
+    // entry that the member knew to be committed.
     let word = successors.word_of_child(&parent, &recovered.generation);
     assert!(
         recovered.parent.index == Index::ZERO
             || word.is_some_and(|word| words.has_given(&peer, &parent, word)),
-        "{node} goes over from {parent} to {} without its state, and has not given its word with {word:?}",
+        "{node} switches from {parent} to {} without fetching its state, but has made no promise \
+         with {word:?}",
         recovered.generation
     );
     let commit = harness.node(&peer).seen.commit;
@@ -267,17 +276,20 @@ pub(super) fn recovered(cluster: &mut Cluster, node: NodeIndex, recovered: &Reco
         let id = command_of(bytes).id;
         assert!(
             *index > commit || child.has_inherited(id),
-            "{node} knew {id:?} committed at {index} of {parent}, and goes over to {}, which lacks it",
+            "{node} knew that {id:?} was committed at {index} of {parent}, but switches to {}, \
+             which lacks it",
             recovered.generation
         );
     }
 }
 
-/// Whether nobody can lead a generation any more that `creator` goes on from, by proof. Voters that joined while all
-/// that took part were cut off are unknown to them, and no proof can exclude those: `false` then.
+/// Checks the proof of `creator` that a generation can never have a leader again.
+///
+/// Returns `false` if the generation can continue with voters that joined while all participants
+/// were partitioned. The participants do not know those voters, so no proof can exclude them.
 fn is_over(creator: NodeIndex, of: Generation, harness: &Harness) -> bool {
     let members = || {
-        // A member that has left answers that it is over.
+        // A member that has left responds that it has departed.
         let members = harness.nodes().filter(|node| !node.has_left());
         let members = members.filter(|node| node.seen.generation == Some(of));
         members.filter_map(|node| Some((node.seen.me?, &node.seen)))
@@ -291,15 +303,15 @@ fn is_over(creator: NodeIndex, of: Generation, harness: &Harness) -> bool {
         });
         assert!(
             !is_on_disk || members().any(|(me, _)| me == *voter),
-            "{creator} has proved that {of} is over, and its voter {voter} is only down"
+            "{creator} has proved that {of} has ended, but its voter {voter} is only down"
         );
     }
-    // The others neither elect a member whose store was rolled back nor count its vote. Where they do all the same, the ledger
-    // finds what the leader acknowledges.
+    // Other members neither elect a member whose store was rolled back nor count its vote. If they
+    // do, the ledger detects the leader's acknowledgements.
     let counts = |me: &Member, configuration: &Configuration| {
         configuration.voters.contains(me) && !harness.ledger.has_forgotten(me)
     };
-    // Only who votes by its own log stands.
+    // A member starts an election only if it is a voter according to its own log.
     let could_win = |candidate: &Seen, configuration: &Configuration| {
         let would_vote = |voter: &Member| {
             counts(voter, configuration)
@@ -315,7 +327,7 @@ fn is_over(creator: NodeIndex, of: Generation, harness: &Harness) -> bool {
         if could_win(seen, &seen.configuration) || leads(&me, seen) {
             assert!(
                 seen.configuration != *known,
-                "{creator} has proved that {of} is over, and {me} may still lead it: {:?}",
+                "{creator} has proved that {of} has ended, but {me} may still lead it: {:?}",
                 seen.configuration
             );
             is_over = false;
@@ -324,7 +336,7 @@ fn is_over(creator: NodeIndex, of: Generation, harness: &Harness) -> bool {
     is_over
 }
 
-/// Whether a leader still has a majority that lives.
+/// Returns whether a leader still has a live majority.
 fn could_lead(me: Member, leader: &Seen, of: Generation, harness: &Harness) -> bool {
     leader.configuration.is_quorum(|voter| {
         let mut all = harness.nodes().map(|node| &node.seen);

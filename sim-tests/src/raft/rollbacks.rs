@@ -1,9 +1,11 @@
-//! Stores that are rolled back: a node starts with a copy of its store that was made in an earlier one of its lives, as an
-//! operator's backup or a snapshot of its machine may be.
+//! Rolls back stores. A node starts with a copy of its store from an earlier boot, such as an
+//! operator's backup or a VM snapshot.
 //!
-//! What a member has promised since that copy it has forgotten, and nothing in it tells it so. The others find out by the
-//! run that they have heard of, which the store has had no more. So the group stays safe where all others have heard of the
-//! last run, which began after the copy was made, and remember it until the member was demoted: a scenario may ask no more.
+//! The member loses the promises that it made after the copy, and cannot detect this itself. The
+//! other members detect the rollback because the store does not contain the last run that they know
+//! of. The group is therefore safe only if all other members know of the last run, which began
+//! after the copy was made, and remember it until the member is demoted. A scenario must stay
+//! within these conditions.
 
 use std::time::Duration;
 
@@ -18,37 +20,37 @@ use smalti_sim::time::SimTime;
 use super::cluster::{Cluster, Ctx, Scheduled};
 use super::{peers, rare};
 
-/// The fewest voters of a group in which one may forget: of two, each is needed.
+/// The minimum number of voters for a rollback. With two voters, both are required.
 const VOTERS_MIN: usize = 3;
 
-/// The most starts after a store was rolled back of which nobody hears. With a few more the others could not know any more
-/// whether the store has had the run that they have heard of.
+/// The maximum number of unobserved starts after a rollback. With a few more, the other members
+/// could no longer tell whether the store contains the run that they know of.
 const UNHEARD_MAX: u64 = 4;
 
-/// Whose store is rolled back, and when.
+/// The rollbacks of one node's store.
 #[derive(Clone, Debug)]
 pub(super) struct Rollbacks {
     node: NodeIndex,
     others: Vec<NodeIndex>,
-    /// From here on no other node forgets anything.
+    /// The time from which no other node crashes.
     from: SimTime,
     times: Vec<Times>,
 }
 
-/// How a store is rolled back once.
+/// The timing of one rollback.
 #[derive(Clone, Copy, Debug)]
 struct Times {
     copied: SimTime,
-    /// The node starts another time, and the others hear of it.
+    /// The time of a restart that the other nodes observe.
     restarted: SimTime,
     rolled_back: SimTime,
     down: Duration,
-    /// When the node starts again after that, cut off, so that nobody hears of it. By the number of its starts it has come
-    /// past the run that the others know by then.
+    /// The restarts after the rollback, which happen in a partition so that no other node observes
+    /// them. They raise the node's boot count past the run that the others know.
     unheard: Unheard,
 }
 
-/// So many starts, one such a time after the other.
+/// A number of restarts at a fixed interval.
 #[derive(Clone, Copy, Debug, Default)]
 struct Unheard {
     starts: u32,
@@ -66,14 +68,15 @@ impl Unheard {
         }
     }
 
-    /// How long the node is cut off.
+    /// Returns the duration of the partition.
     fn lasts(self) -> Duration {
         self.every * (self.starts + 1)
     }
 }
 
 impl Rollbacks {
-    /// Draws for a group of so many `members`, in whose election timeouts the times are, in a time of trouble.
+    /// Generates rollbacks within the fault phase for a group of `members` nodes. `unit` is the
+    /// election timeout.
     pub(super) fn draw(
         streams: &Streams,
         members: u32,
@@ -113,7 +116,8 @@ impl Rollbacks {
         }
     }
 
-    /// Whether a fault of the rest of the plan may strike: what others know they are not to forget.
+    /// Returns whether another fault of the plan may be injected. The other nodes must not crash,
+    /// because they would forget the runs that they know of.
     pub(super) fn allow(&self, event: &FaultEvent) -> bool {
         match &event.fault {
             Fault::Crash(node) | Fault::CrashAfter(node, _) => {
@@ -123,7 +127,7 @@ impl Rollbacks {
         }
     }
 
-    /// The starts of the node, and when it is cut off.
+    /// Returns the crashes, restarts and partitions of the node.
     pub(super) fn faults(&self) -> Vec<FaultEvent> {
         let mut faults = Vec::new();
         let mut strike = |at, fault| faults.push(FaultEvent { at, fault });
@@ -150,33 +154,33 @@ impl Rollbacks {
         faults
     }
 
-    /// Schedules the rest.
+    /// Schedules the copies and the rollbacks.
     pub(super) fn begin(&self, ctx: &mut Ctx) {
         for times in &self.times {
             ctx.schedule(times.copied, Scheduled::CopyStore(self.node));
-            // It lies there while the node is down.
+            // The store is replaced while the node is down.
             let at = times.rolled_back + times.down / 2;
             ctx.schedule(at, Scheduled::RolledBack(self.node));
         }
     }
 }
 
-/// A copy of a node's store, and of which life of the node it is.
+/// A copy of a node's store, and the boot in which it was made.
 pub(super) struct Copied {
     image: Image,
     life: u32,
 }
 
-/// What was done to the stores of a run.
+/// The state for the rollbacks of a run.
 #[derive(Default)]
 pub(super) struct Stores {
     copied: Option<Copied>,
-    /// The last run of each node of which others may have heard.
+    /// The last run of each node that other nodes may know of.
     runs: [Option<Run>; peers::NODES_MAX],
 }
 
 impl Stores {
-    /// A member of this run says something.
+    /// Records that a node sends a message in `run`.
     pub(super) fn says(&mut self, node: NodeIndex, run: Run) {
         self.runs[node.0 as usize] = Some(run);
     }
@@ -191,7 +195,8 @@ impl Cluster {
         }
     }
 
-    /// Rolls the store of `node`, which is down, back to the copy, where the others will notice.
+    /// Rolls the store of `node` back to the copy, if the node is down and the other nodes will
+    /// detect the rollback.
     pub(super) fn rolled_back(&mut self, node: NodeIndex, ctx: &Ctx) {
         let Some(copied) = self.stores.copied.take() else {
             return;
@@ -224,8 +229,9 @@ impl Cluster {
         self.harness.roll_back(peers::peer(node), copied.image);
     }
 
-    /// Whether all others are there and have heard of the last run of `node`, and that began after the one that was its
-    /// number `boot`: what is of that one itself may be from before a promise or after it, and nobody can tell.
+    /// Returns whether all other nodes are running and know of the last run of `node`, and that run
+    /// is later than `boot`. A copy from the same run may precede or follow a promise, and no node
+    /// can tell which.
     fn all_know_a_run_since(&self, boot: u64, node: NodeIndex, ctx: &Ctx) -> bool {
         let run = self.stores.runs[node.0 as usize].filter(|run| run.boot > boot);
         let mut others = (0..self.setup.nodes)

@@ -1,13 +1,14 @@
-//! Members that were started with other settings than the rest.
+//! Generates different settings for each member.
 
 use rand_chacha::ChaCha8Rng;
 use smalti_consensus::Config;
 use smalti_sim::rng::{below, chance};
 
-/// In so many of a million runs each member has settings of its own, at each start others.
+/// The probability, in parts per million, of a run in which each start of a member uses different
+/// settings.
 pub(super) const MIXED_PPM: u32 = 400_000;
 
-/// The settings of one start. None of them makes the member slower than the others expect it to be.
+/// Generates the settings for one start. No setting makes the member slower than its peers expect.
 pub(super) fn draw(common: &Config, rng: &mut ChaCha8Rng) -> Config {
     let mut config = common.clone();
     if chance(rng, 500_000) {

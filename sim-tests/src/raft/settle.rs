@@ -1,4 +1,4 @@
-//! Afterwards: what must come right again, and how soon.
+//! Checks liveness: after the faults end, the group must recover within a time limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,15 +19,17 @@ use super::driven::Driven;
 use super::plan::quiet;
 use super::{peers, rare};
 
-/// Election timeouts within which a write must be acknowledged, and then all members agree.
+/// The number of election timeouts within which a write must be acknowledged, and again within
+/// which all members must converge.
 const TIMEOUTS: u32 = 10;
-/// Election timeouts that generations which have met in vain may wait before they offer again, and then for the
-/// answer.
+/// The number of election timeouts for which generations may back off after a failed merge attempt,
+/// and then wait for a response.
 const MEETING_TIMEOUTS: u32 = 2 * (2 + 2) * 8;
-/// How often the group is looked at.
+/// The interval at which the checks poll the group.
 pub(super) const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// Ends all that goes wrong, but for a minority that stays broken where `breaks_minority`.
+/// Ends all faults. If `breaks_minority` is set, then crashes or partitions a minority for the rest
+/// of the run, and returns those nodes.
 pub(super) fn heal(
     world: &mut Group,
     breaks_minority: bool,
@@ -81,7 +83,7 @@ pub(super) fn heal(
     broken
 }
 
-/// Some nodes without which every generation that can go on still can.
+/// Picks random nodes whose loss leaves every available generation available.
 fn minority(world: &Group, rng: &mut ChaCha8Rng) -> BTreeSet<NodeIndex> {
     let nodes = world.context().nodes_count();
     let viable = |broken: &BTreeSet<NodeIndex>| {
@@ -91,7 +93,7 @@ fn minority(world: &Group, rng: &mut ChaCha8Rng) -> BTreeSet<NodeIndex> {
     };
     let mut broken = BTreeSet::new();
     let before = viable(&broken);
-    // Where no group has been created, all are needed.
+    // If no group has been created, all nodes are required.
     if before.is_empty() {
         return broken;
     }
@@ -106,25 +108,25 @@ fn minority(world: &Group, rng: &mut ChaCha8Rng) -> BTreeSet<NodeIndex> {
     broken
 }
 
-/// What a generation can still do.
+/// The expected availability of a generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outlook {
-    /// A majority lives of all sets of voters that a live member goes by.
+    /// Every configuration in use has a live majority.
     GoesOn,
-    /// A majority lives of none of them.
+    /// No configuration in use has a live majority.
     Extinct,
-    /// Of some.
+    /// Some configurations in use have a live majority, or may get one.
     Unclear,
 }
 
-/// A generation and who lives of it.
+/// A generation and its live members.
 struct Living {
     generation: Generation,
     members: Vec<NodeIndex>,
     outlook: Outlook,
 }
 
-/// The generations that have live members, where the `broken` nodes do not count.
+/// Returns the generations that have live members, excluding the `broken` nodes.
 fn survivors(world: &Group, broken: &BTreeSet<NodeIndex>) -> Vec<Living> {
     let environment = world.environment();
     let all = environment.live(world.context());
@@ -134,7 +136,8 @@ fn survivors(world: &Group, broken: &BTreeSet<NodeIndex>) -> Vec<Living> {
         let live = live.iter();
         live.filter_map(|node| Some((*node, world.machine(*node)?.status())))
     };
-    // A voter that has not joined yet may still do so; or join another one that it hears of first.
+    // A voter that has not joined yet may still join, or may join another generation that it
+    // discovers first.
     let alive: BTreeMap<Member, Option<Generation>> = machines()
         .map(|(_, status)| (status.me, status.generation))
         .collect();
@@ -151,8 +154,8 @@ fn survivors(world: &Group, broken: &BTreeSet<NodeIndex>) -> Vec<Living> {
                 let of = alive.get(voter);
                 of.is_some_and(|of| of.map_or(all_join, |of| of == generation))
             };
-            // A broken member may be made a voter before its leader misses it: also one whose earlier life
-            // still is a voter.
+            // A faulty member may be promoted before its leader detects the fault, even if its
+            // earlier incarnation is still a voter.
             let is_other = |node: &&NodeIndex| {
                 let me = world.machine(**node).map(|machine| machine.status().me);
                 let mut voters = configuration.voters.iter();
@@ -169,7 +172,7 @@ fn survivors(world: &Group, broken: &BTreeSet<NodeIndex>) -> Vec<Living> {
         let may_have = |configuration: &Configuration| {
             [is_only_one, true].map(|all_join| has_majority(configuration, all_join))
         };
-        // What only a broken member goes by may still be on its way to others.
+        // A configuration that only a faulty member uses may still be in flight to other members.
         let statuses = all
             .iter()
             .filter_map(|node| Some(world.machine(*node)?.status()));
@@ -181,7 +184,8 @@ fn survivors(world: &Group, broken: &BTreeSet<NodeIndex>) -> Vec<Living> {
         let committed = environment.harness.ledger.find(&generation);
         configurations.extend(committed.and_then(|agreed| agreed.configuration()));
         let outlooks: Vec<bool> = configurations.iter().copied().flat_map(may_have).collect();
-        // So may the word of a broken voter that it leaves, after which the others need it no longer.
+        // A faulty voter's leave message may also be in flight, after which the others no longer
+        // need that voter.
         let may_be_left = || {
             configurations.iter().any(|configuration| {
                 let voters = configuration.voters.iter();
@@ -213,7 +217,8 @@ fn has_committed(world: &Group, generation: &Generation) -> bool {
     agreed.is_some_and(|agreed| agreed.last() > Index(1))
 }
 
-/// Waits until every generation that can go on has gone on and its members agree; which those are.
+/// Waits until every available generation has acknowledged a write and its members have converged.
+/// Returns those generations.
 pub(super) fn settled(
     world: &mut Group,
     broken: &BTreeSet<NodeIndex>,
@@ -234,7 +239,7 @@ pub(super) fn settled(
     for survivor in living {
         match survivor.outlook {
             Outlook::GoesOn => {
-                let taken = match goes_on(world, &survivor, limit, rng) {
+                let taken = match wait_for_write(world, &survivor, limit, rng) {
                     Ok(taken) => taken,
                     Err(_) if is_caught_in_a_change(world, &survivor, broken, healed) => {
                         let (environment, _) = world.environment_mut();
@@ -244,7 +249,8 @@ pub(super) fn settled(
                     Err(cause) => return Err(cause),
                 };
                 measured.push(format!("a write took {taken:?} after the last fault"));
-                // A generation in which nothing was acknowledged may have been left for another.
+                // The members may have left a generation without acknowledged writes for another
+                // one.
                 let next = if has_committed(world, &survivor.generation) {
                     vec![survivor]
                 } else {
@@ -256,13 +262,14 @@ pub(super) fn settled(
                         Ok(()) => {
                             went_on.insert(survivor.generation);
                         }
-                        // A voter may leave just when others have fallen silent.
+                        // A voter may leave just as other voters become unreachable.
                         Err(_) if is_caught_in_a_change(world, survivor, broken, healed) => {
                             let (environment, _) = world.environment_mut();
                             environment.coverage.reach(rare::CAUGHT_IN_CHANGE);
                         }
-                        // Those that were not of it may have created another before they heard of it: then
-                        // the two have to meet. Or it was recovered meanwhile, as somebody had asked before.
+                        // Non-members may have created another generation before they discovered
+                        // this one, and the two must then merge. An earlier request may also have
+                        // recovered this generation in the meantime.
                         Err(_) if alone && has_another(world, survivor, broken) => {
                             let living = survivors(world, broken);
                             let living = merged(world, broken, living, limit)?;
@@ -284,7 +291,7 @@ pub(super) fn settled(
             Outlook::Unclear => {
                 let (environment, _) = world.environment_mut();
                 environment.coverage.reach(rare::UNCLEAR);
-                measured.push("a generation may go on or not".to_owned());
+                measured.push("the availability of a generation is unclear".to_owned());
             }
         }
     }
@@ -295,15 +302,17 @@ pub(super) fn settled(
     Ok(went_on)
 }
 
-/// Whether members live of a generation other than this one.
+/// Returns whether another generation has live members.
 fn has_another(world: &Group, survivor: &Living, broken: &BTreeSet<NodeIndex>) -> bool {
     let is_other = |other: &Living| other.generation != survivor.generation;
     survivors(world, broken).iter().any(is_other)
 }
 
-/// Whether a leader has taken the vote from somebody that faults kept silent just before they ended, and
-/// those that stay broken are needed for the rest. A change is in force when it is appended, so nobody can
-/// go on then, though a majority of the voters before lives.
+/// Returns whether a leader demoted a voter that was unreachable just before the faults ended, and
+/// the remaining voters depend on nodes that stay faulty.
+///
+/// A configuration takes effect when it is appended, so the group is then unavailable although a
+/// majority of the previous voters is alive.
 fn is_caught_in_a_change(
     world: &Group,
     survivor: &Living,
@@ -324,11 +333,12 @@ fn is_caught_in_a_change(
         && world.recorded_faults().iter().any(|event| is_late(&event))
 }
 
-/// Election timeouts within which a group that cannot go on is recovered: until it is certain that nobody leads, then
-/// some rounds of questions, and the way of the snapshot.
+/// The number of election timeouts within which a group without a quorum must be recovered. This
+/// covers establishing that there is no leader, several probe rounds, and the snapshot transfer.
 const RECOVERY_TIMEOUTS: u32 = 30;
 
-/// What has lost its voters is recovered: by itself where that can be proved, else when an operator says so.
+/// Waits until generations that have lost their voters are recovered. Recovery must be automatic if
+/// the loss can be proved. Otherwise, an operator forces it.
 fn recovered(
     world: &mut Group,
     broken: &BTreeSet<NodeIndex>,
@@ -349,7 +359,8 @@ fn recovered(
     }
     if let Some(survivor) = living.iter().find(|it| is_proved(world, it, broken)) {
         return Err(format!(
-            "{limit:?} after the last fault nobody has gone on from {}, of which too many voters are gone for certain; {}",
+            "{limit:?} after the last fault, {} has not been recovered although it has provably \
+             lost its majority; {}",
             survivor.generation,
             describe(world)
         ));
@@ -363,7 +374,7 @@ fn recovered(
         let is_extinct = survivor.outlook == Outlook::Extinct && is_created;
         if is_extinct && !survivor.members.iter().any(is_told) {
             return Err(format!(
-                "{limit:?} after the last fault {} cannot go on, and nobody says so; {}",
+                "{limit:?} after the last fault, {} has lost quorum, but no member reports it; {}",
                 survivor.generation,
                 describe(world)
             ));
@@ -386,7 +397,8 @@ fn recovered(
     Ok(living)
 }
 
-/// Whether all that live of a generation can know for certain that nobody can ever lead it again.
+/// Returns whether the live members of a generation can prove that it will never have a leader
+/// again.
 fn is_proved(world: &Group, survivor: &Living, broken: &BTreeSet<NodeIndex>) -> bool {
     if survivor.outlook != Outlook::Extinct || !has_committed(world, &survivor.generation) {
         return false;
@@ -395,7 +407,8 @@ fn is_proved(world: &Group, survivor: &Living, broken: &BTreeSet<NodeIndex>) -> 
     let live = environment.live(world.context());
     let members = survivor.members.iter();
     let members: Vec<&Driven> = members.filter_map(|node| world.machine(*node)).collect();
-    // A member that has left is no proof beside one that has begun anew, and may have known of others that joined later.
+    // If a member has restarted with an empty log, a departed member is not proof, because the
+    // restarted member may have known of voters that joined later.
     let heeds_formers = !members
         .iter()
         .any(|machine| machine.status().last.index == Index::ZERO);
@@ -405,14 +418,14 @@ fn is_proved(world: &Group, survivor: &Living, broken: &BTreeSet<NodeIndex>) -> 
     };
     let mut named = members.iter().flat_map(|machine| named(machine));
     let has_log = |machine: &&Driven| machine.status().last.index > Index(1);
-    // Somebody who is broken may know of others.
+    // A faulty node may know of other voters.
     members.iter().any(has_log)
         && broken.is_empty()
         && named.all(|voter| answers(&peers::node(&voter.peer)))
 }
 
-/// All that vote by the configuration that a member knows to be committed, or by one after it. After a restart it does not
-/// know any more that who has left since votes no longer.
+/// Returns the voters of the member's committed configuration and of all later ones. After a
+/// restart, the member no longer knows that the removal of a departed voter was committed.
 fn named(machine: &Driven) -> BTreeSet<Member> {
     let status = machine.status();
     let mut committed = BTreeSet::new();
@@ -433,7 +446,7 @@ fn named(machine: &Driven) -> BTreeSet<Member> {
     named
 }
 
-/// Generations that could all go on meet, and one of them stays.
+/// Waits until all available generations have merged into one.
 fn merged(
     world: &mut Group,
     broken: &BTreeSet<NodeIndex>,
@@ -455,7 +468,8 @@ fn merged(
         if world.now() >= by {
             let states = describe(world);
             return Err(format!(
-                "{limit:?} after the last fault there still is more than one generation; {states}"
+                "{limit:?} after the last fault, there is still more than one generation; \
+                 {states}"
             ));
         }
         world.run_until(world.now() + LOOK_EVERY);
@@ -472,7 +486,7 @@ fn merged(
     Ok(living)
 }
 
-/// How long a write, and then agreement, may take.
+/// Returns the time limit for a write, which also applies to the convergence after it.
 pub(super) fn limit(world: &Group, preferences: &[LeadershipPreference]) -> Duration {
     let config = world.environment().config();
     let factors = preferences.iter().map(|preference| match preference {
@@ -485,7 +499,7 @@ pub(super) fn limit(world: &Group, preferences: &[LeadershipPreference]) -> Dura
     timeout * factor * TIMEOUTS
 }
 
-/// Nobody belongs to a generation: one is created, unless too few are left for it.
+/// Waits until a generation is created. Returns an empty list if no live node may create one.
 fn created(
     world: &mut Group,
     broken: &BTreeSet<NodeIndex>,
@@ -518,7 +532,7 @@ fn created(
     }
 }
 
-/// Lets a member write something.
+/// Submits a write on a random member.
 fn write(world: &mut Group, survivor: &Living, rng: &mut ChaCha8Rng) -> CallId {
     let environment = world.environment();
     let stays = |node: &NodeIndex| !environment.is_leaving(*node);
@@ -535,15 +549,15 @@ fn write(world: &mut Group, survivor: &Living, rng: &mut ChaCha8Rng) -> CallId {
         .write(node, 0, &mut environment.harness, ctx)
 }
 
-/// Expects that a write is acknowledged in time. Gives how long it took.
-fn goes_on(
+/// Checks that a write is acknowledged within the limit, and returns its latency.
+fn wait_for_write(
     world: &mut Group,
     survivor: &Living,
     limit: Duration,
     rng: &mut ChaCha8Rng,
 ) -> Result<Duration, String> {
     let begun = world.now();
-    // Members may still have to hear of a creation, or to leave it.
+    // Members may still have to discover a new generation, or to leave it.
     let bootstrap = creation_delay(world.environment().config());
     let limit = if has_committed(world, &survivor.generation) {
         limit
@@ -556,13 +570,14 @@ fn goes_on(
         match world.environment().clients.calls[call.0 as usize].end {
             End::Applied { .. } | End::OutputLost(_) => return Ok(world.now().since(begun)),
             End::Open if world.now() < by => {}
-            // A session may have ended, with all that was open in it; or the group was frozen for a while, because
-            // it has met another generation.
+            // A session may have expired with all its pending calls, or the group may have been
+            // sealed temporarily after it met another generation.
             End::Unknown | End::Never if world.now() < by => call = write(world, survivor, rng),
             end => {
                 let states = describe(world);
                 return Err(format!(
-                    "{limit:?} after the last fault a write of {} is {end:?}, though a majority lives; {states}",
+                    "{limit:?} after the last fault, a write of {} is {end:?} although a \
+                     majority is alive; {states}",
                     world.environment().clients.calls[call.0 as usize].node,
                 ));
             }
@@ -571,7 +586,7 @@ fn goes_on(
     }
 }
 
-/// Expects that nothing new is acknowledged in a generation that has lost its majority.
+/// Checks that a generation that has lost its majority acknowledges no new write.
 fn stays_extinct(
     world: &mut Group,
     survivor: &Living,
@@ -584,13 +599,13 @@ fn stays_extinct(
         End::Applied {
             generation, index, ..
         } if generation == survivor.generation => Err(format!(
-            "a write is acknowledged at {index} of {generation}, of which no majority lives"
+            "a write is acknowledged at {index} of {generation}, which has no live majority"
         )),
         _ => Ok(()),
     }
 }
 
-/// Expects that all members have the same state in time, and no call is open.
+/// Checks that all members reach the same state within the limit, with no pending calls.
 fn converges(
     world: &mut Group,
     survivor: &Living,
@@ -613,7 +628,7 @@ fn converges(
     }
 }
 
-/// Why members of a generation do not agree; `None` where they do.
+/// Describes why the members of a generation have not converged, or returns `None` if they have.
 fn differs(
     world: &Group,
     survivor: &Living,
@@ -630,18 +645,18 @@ fn differs(
         let status = machine.status();
         if status.generation != Some(survivor.generation) {
             if alone {
-                return Some(format!("{node} is of {:?}", status.generation));
+                return Some(format!("{node} is in generation {:?}", status.generation));
             }
             continue;
         }
         if environment.clients.has_open(node) {
-            return Some(format!("{node} has calls or reads open"));
+            return Some(format!("{node} has pending calls or reads"));
         }
         let acked = environment.harness.ledger.find(&survivor.generation);
         let acked = acked.map_or(Index::ZERO, |agreed| agreed.acked);
         if status.applied < acked {
             return Some(format!(
-                "{node} has applied {}, and {acked} was acknowledged",
+                "{node} has applied {}, but {acked} was acknowledged",
                 status.applied
             ));
         }
@@ -649,7 +664,7 @@ fn differs(
         let (other, applied, digest) = *first.get_or_insert(seen);
         if (applied, digest) != (seen.1, seen.2) {
             return Some(format!(
-                "{node} has applied {}, {other} {applied}",
+                "{node} has applied {}, but {other} has applied {applied}",
                 status.applied
             ));
         }
@@ -657,7 +672,7 @@ fn differs(
     None
 }
 
-/// Where every member stands.
+/// Formats the status of every member.
 pub(super) fn describe(world: &Group) -> String {
     let machines = world.machines().map(|(node, machine)| {
         let status = machine.status();

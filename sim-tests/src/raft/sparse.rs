@@ -1,5 +1,7 @@
-//! Networks in which few nodes reach each other, though each reaches some that do: a ring, and two halves with one node in
-//! common. A group goes on there, and every member with it, as long as one member lies between any two.
+//! Partially connected networks: a ring, and two halves that share one bridge node.
+//!
+//! The group must stay available on every member, provided that any two members are connected
+//! through at most one other member.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,12 +17,13 @@ use super::cluster::{Cluster, Group};
 use super::rare;
 use super::settle::{LOOK_EVERY, describe, limit};
 
-/// In a ring of more than so many some have more than one between them.
+/// The largest ring in which any two nodes are connected through at most one other node.
 const RING_MAX: u32 = 5;
-/// Election timeouts for which the leader must stay once every member has written.
+/// The number of election timeouts for which the leader must be stable after every member has
+/// written.
 const STEADY_TIMEOUTS: u32 = 10;
 
-/// The pairs that do not reach each other in a ring of these nodes.
+/// Returns the pairs that are disconnected in a ring of these nodes.
 fn ring(nodes: &[NodeIndex]) -> Vec<(NodeIndex, NodeIndex)> {
     let last = nodes.len().saturating_sub(1);
     pairs(nodes, |one, other| {
@@ -28,13 +31,13 @@ fn ring(nodes: &[NodeIndex]) -> Vec<(NodeIndex, NodeIndex)> {
     })
 }
 
-/// The pairs that do not reach each other where all that the two halves have in common is the node in the middle.
+/// Returns the pairs that are disconnected if two halves share only the middle node.
 fn bridge(nodes: &[NodeIndex]) -> Vec<(NodeIndex, NodeIndex)> {
     let middle = nodes.len() / 2;
     pairs(nodes, |one, other| one < middle && middle < other)
 }
 
-/// The pairs of different nodes whose places are `cut`, the lower one first.
+/// Returns the pairs of distinct nodes whose positions satisfy `cut`, lower position first.
 fn pairs(nodes: &[NodeIndex], cut: impl Fn(usize, usize) -> bool) -> Vec<(NodeIndex, NodeIndex)> {
     let mut pairs = Vec::new();
     for (place, one) in nodes.iter().enumerate() {
@@ -47,7 +50,7 @@ fn pairs(nodes: &[NodeIndex], cut: impl Fn(usize, usize) -> bool) -> Vec<(NodeIn
     pairs
 }
 
-/// All nodes in any order.
+/// Returns all nodes in random order.
 fn shuffled(rng: &mut ChaCha8Rng, nodes: u32) -> Vec<NodeIndex> {
     let mut left: Vec<NodeIndex> = (0..nodes).map(NodeIndex).collect();
     let mut order = Vec::new();
@@ -58,7 +61,7 @@ fn shuffled(rng: &mut ChaCha8Rng, nodes: u32) -> Vec<NodeIndex> {
     order
 }
 
-/// Makes a ring or two halves of the nodes, for so long.
+/// Returns the faults that arrange the nodes in a ring or in two halves for the duration `lasts`.
 pub(super) fn faults(rng: &mut ChaCha8Rng, lasts: Duration, nodes: u32) -> Vec<(Duration, Fault)> {
     let order = shuffled(rng, nodes);
     let pairs = if chance(rng, 500_000) {
@@ -75,8 +78,8 @@ pub(super) fn faults(rng: &mut ChaCha8Rng, lasts: Duration, nodes: u32) -> Vec<(
     faults.collect()
 }
 
-/// Expects of a group that is well that every member can write and read where few of them reach each other, and that a
-/// leader stays.
+/// Checks that every member of a healthy group can write and read in a partially connected network,
+/// and that the leader is stable.
 pub(super) fn all_go_on(
     world: &mut Group,
     went_on: &BTreeSet<Generation>,
@@ -91,7 +94,8 @@ pub(super) fn all_go_on(
     let pairs = if is_ring {
         ring(&order)
     } else {
-        // The node in the middle reaches all, and must be one that may lead: no half need have a majority.
+        // The middle node reaches all nodes and must be eligible to lead, because neither half may
+        // have a majority.
         let may_lead = order.iter().position(|node| may_lead(world, *node));
         let Some(place) = may_lead else {
             return Ok(());
@@ -113,9 +117,10 @@ pub(super) fn all_go_on(
     let limit = limit(world, &environment.setup.preferences);
     let shape = if is_ring { "ring" } else { "bridge" };
     let place = format!("in a {shape} of {order:?}");
-    // Until then some take themselves for connected.
+    // Until the idle timeout, some nodes still consider themselves connected.
     world.run_until(world.now() + idle_timeout);
-    // A change of voters may have been under way as the links were cut: those who vote now may not reach each other.
+    // A configuration change may have been in progress when the links failed, so the new voters may
+    // be unable to reach each other.
     if !may_go_on(world) {
         world.apply(Fault::RepairAll);
         world.run_until(world.now() + limit);
@@ -133,7 +138,7 @@ pub(super) fn all_go_on(
     if before.is_none() || before != after {
         let states = describe(world);
         return Err(format!(
-            "{place} {before:?} led, and {steady:?} later {after:?}; {states}"
+            "{place} the leader was {before:?}, but {steady:?} later it is {after:?}; {states}"
         ));
     }
     world.apply(Fault::RepairAll);
@@ -141,7 +146,7 @@ pub(super) fn all_go_on(
     Ok(())
 }
 
-/// Whether all nodes are members of the generation that has gone on, and stay.
+/// Returns whether all nodes are members of the available generation, and none is leaving.
 fn is_whole(world: &Group, went_on: &BTreeSet<Generation>) -> bool {
     let environment = world.environment();
     let live = environment.live(world.context());
@@ -162,8 +167,11 @@ fn may_lead(world: &Group, node: NodeIndex) -> bool {
         })
 }
 
-/// Whether a node reaches a majority of the voters itself that would vote for its log, where these pairs do not reach each other. Votes are
-/// not passed on, some voters may be gone for good, and one whose store was rolled back does not count until others have taken it in again.
+/// Returns whether a node directly reaches a quorum that would vote for its log, if the pairs in
+/// `cut` are disconnected.
+///
+/// Votes are not relayed, and some voters may have failed permanently. A voter whose store was
+/// rolled back does not count until the others have readmitted it.
 fn can_be_elected(world: &Group, node: NodeIndex, cut: &[(NodeIndex, NodeIndex)]) -> bool {
     let Some(machine) = world.machine(node).filter(|_| may_lead(world, node)) else {
         return false;
@@ -189,7 +197,7 @@ fn can_be_elected(world: &Group, node: NodeIndex, cut: &[(NodeIndex, NodeIndex)]
     configuration.is_quorum(|voter| reached.contains(voter))
 }
 
-/// The leader of the highest term.
+/// Returns the leader with the highest term.
 fn leader(world: &Group) -> Option<(Term, NodeIndex)> {
     let leaders = world.machines().filter(|(_, machine)| {
         let status = machine.status();
@@ -200,7 +208,7 @@ fn leader(world: &Group) -> Option<(Term, NodeIndex)> {
         .max()
 }
 
-/// Expects that a write and a read of `node` are answered in time.
+/// Checks that a write and a read on `node` complete within the limit.
 fn all_answered(world: &mut Group, node: NodeIndex, limit: Duration) -> Result<(), String> {
     let by = world.now() + limit;
     let (mut call, mut read) = (write(world, node), ask(world, node));
@@ -215,7 +223,8 @@ fn all_answered(world: &mut Group, node: NodeIndex, limit: Duration) -> Result<(
         if world.now() >= by {
             let states = describe(world);
             return Err(format!(
-                "{limit:?} after it was asked for a write of {node} is {end:?}, and a read {is_read}; {states}"
+                "{limit:?} after the request, a write of {node} is {end:?} (read completed: \
+                 {is_read}); {states}"
             ));
         }
         let has_open = clients.has_open(node);
@@ -235,7 +244,7 @@ fn write(world: &mut Group, node: NodeIndex) -> CallId {
         .write(node, 0, &mut environment.harness, ctx)
 }
 
-/// Asks for a strong read.
+/// Requests a linearizable read, and returns its index in the history.
 fn ask(world: &mut Group, node: NodeIndex) -> usize {
     let (environment, ctx) = world.environment_mut();
     let Cluster {
@@ -249,7 +258,7 @@ fn ask(world: &mut Group, node: NodeIndex) -> usize {
 mod tests {
     use super::*;
 
-    /// How many lie between the two that are furthest from each other, at least.
+    /// Returns the number of intermediate nodes between the two most distant nodes, up to 2.
     fn between(nodes: u32, cut: &[(NodeIndex, NodeIndex)]) -> usize {
         let all = || (0..nodes).map(NodeIndex);
         let reach = |one: NodeIndex, other: NodeIndex| {

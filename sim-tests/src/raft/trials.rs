@@ -1,5 +1,7 @@
-//! Classes of trouble that only some schedules need, each drawn from a stream of its own: a run without one
-//! is the same as if the class did not exist.
+//! Additional fault classes that only some runs use.
+//!
+//! Each class is generated from its own random stream, so a run without a class is the same as if
+//! the class did not exist.
 
 use std::time::Duration;
 
@@ -12,47 +14,50 @@ use smalti_sim::time::SimTime;
 
 use super::cluster::creation_delay;
 
-/// How a group begins.
+/// The way in which a group is created.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) enum Beginning {
     /// All voters start together.
     #[default]
     Together,
-    /// One creates the group alone; the others come later.
+    /// One node creates the group alone, and the other nodes start later.
     Alone,
-    /// Two parts that do not reach each other create one group each. Until when they do not.
+    /// Two partitions each create a generation. The partition ends at the given time.
     Apart(Vec<NodeIndex>, Vec<NodeIndex>, SimTime),
 }
 
-/// Paths between two parts that take so long at first, and until when.
+/// A period of high latency between two partitions after they reconnect.
 #[derive(Clone, Copy, Debug)]
 struct FarApart {
     latency: Latency,
     until: SimTime,
 }
 
-/// What is drawn.
+/// The additional faults of a run.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Trials {
     pub(super) beginning: Beginning,
-    /// Two parts that answer each other only when the patience of either has ended.
+    /// High latency between two partitions, so that responses arrive only after the requests have
+    /// timed out.
     far_apart: Option<FarApart>,
-    /// Paths that take about as long as elections: what was said in one term arrives in the next.
+    /// Paths whose latency is close to the election timeout, so that messages of one term arrive in
+    /// the next.
     pub(super) slow_paths: Option<Churn>,
-    /// One node is cut off while the others are started again one by one.
+    /// One node is partitioned during a rolling restart of the others.
     pub(super) rolling: Option<Churn>,
-    /// A majority of the nodes crashes at about one moment, and comes back.
+    /// A majority of the nodes crashes at about the same time, and restarts.
     pub(super) majorities: Option<Churn>,
-    /// Few nodes reach each other: a ring, or two halves with one node in common.
+    /// The network is partially connected: a ring, or two halves that share one node.
     pub(super) sparse: Option<Churn>,
-    /// The disk of one that created the group alone falls behind what the others have, and the node crashes.
+    /// The disk of the sole creator falls behind the other members, and then the node crashes.
     pub(super) slow_creator: Option<Churn>,
-    /// Operators who have a group go on from what is left, whether or not that is wise.
+    /// Forced recoveries, which operators request whether or not they are appropriate.
     pub(super) orders: Vec<(SimTime, NodeIndex)>,
 }
 
 impl Trials {
-    /// Draws for so many `members`; changes `config` where a class needs it.
+    /// Generates the faults for a group of `members` nodes, and adjusts `config` if a class
+    /// requires it.
     pub(super) fn draw(streams: &Streams, members: u32, config: &mut Config) -> Self {
         let unit = config.election_timeout;
         let churn = |label: &str, ppm| {
@@ -113,7 +118,8 @@ impl Trials {
         }
     }
 
-    /// The same, for two parts that begin apart and then meet, most often far from each other.
+    /// Generates the faults for two partitions that create separate generations and then meet,
+    /// usually with high latency.
     pub(super) fn draw_meeting(streams: &Streams, members: u32, config: &mut Config) -> Self {
         let mut trials = Self::draw(streams, members, config);
         let unit = config.election_timeout;
@@ -125,19 +131,19 @@ impl Trials {
             _ => None,
         };
         trials.beginning = beginning;
-        // Of those that have a seal not all may live to see it committed.
+        // Some members that have a seal may crash before they see it committed.
         trials.majorities = chance(rng, 600_000).then(|| draw_majorities(rng, unit));
         trials.slow_creator = None;
         trials
     }
 
-    /// The same, for a group in memory that loses its majority again and again.
+    /// Generates the faults for an in-memory group that repeatedly loses its majority.
     pub(super) fn draw_losses(streams: &Streams, members: u32, config: &mut Config) -> Self {
         config.storage = StorageClass::Volatile;
         let trials = Self::draw(streams, members, config);
         let unit = config.election_timeout;
         let rng = &mut streams.stream("plan/losses");
-        // So soon that a recovery without proof may overtake one with proof.
+        // The delay is short enough that a recovery without proof may overtake one with proof.
         config.recover_after = chance(rng, 750_000).then(|| between(rng, unit, unit * 3));
         Self {
             majorities: Some(draw_majorities(rng, unit)),
@@ -145,7 +151,7 @@ impl Trials {
         }
     }
 
-    /// The same, for a durable group that one node with a slow disk creates alone.
+    /// Generates the faults for a durable group that a single node with a slow disk creates.
     pub(super) fn draw_alone(streams: &Streams, members: u32, config: &mut Config) -> Self {
         config.storage = StorageClass::Durable;
         let trials = Self::draw(streams, members, config);
@@ -158,7 +164,7 @@ impl Trials {
         }
     }
 
-    /// When a node starts that would start at `at`.
+    /// Returns the start time of a node that would otherwise start at `at`.
     pub(super) fn start(
         &self,
         node: u32,
@@ -175,7 +181,7 @@ impl Trials {
         ))
     }
 
-    /// What goes wrong at the beginning, in a run in which everything is to be well from `end` on.
+    /// Returns the initial faults of a run whose fault phase ends at `end`.
     pub(super) fn first_faults(&self, links: LinkFaults, end: SimTime) -> Vec<FaultEvent> {
         let Beginning::Apart(left, right, until) = &self.beginning else {
             return Vec::new();
@@ -205,7 +211,7 @@ impl Trials {
 }
 
 impl FarApart {
-    /// Draws for parts that reach each other from `from` on.
+    /// Generates the period for partitions that reconnect at `from`.
     fn draw(rng: &mut ChaCha8Rng, unit: Duration, from: SimTime) -> Self {
         Self {
             latency: Latency::constant(between(rng, unit / 2, unit * 3 / 2)),
@@ -214,7 +220,7 @@ impl FarApart {
     }
 }
 
-/// Majorities that crash soon after one another.
+/// Generates the timing of frequent majority crashes.
 fn draw_majorities(rng: &mut ChaCha8Rng, unit: Duration) -> Churn {
     Churn {
         every: between(rng, unit, unit * 6),
@@ -229,7 +235,7 @@ fn draw_slow_creator(rng: &mut ChaCha8Rng, unit: Duration) -> Churn {
     }
 }
 
-/// Two parts of the members, for long enough that each creates a group.
+/// Splits the members into two partitions, for long enough that each creates a generation.
 fn apart(rng: &mut ChaCha8Rng, members: u32, config: &Config) -> Beginning {
     let size = 1 + below(rng, u64::from(members) - 1) as usize;
     let mut right: Vec<NodeIndex> = (0..members).map(NodeIndex).collect();
@@ -243,17 +249,19 @@ fn apart(rng: &mut ChaCha8Rng, members: u32, config: &Config) -> Beginning {
     Beginning::Apart(left, right, SimTime::from(until))
 }
 
-/// Each of `left` with each of `right`.
+/// Returns the Cartesian product of `left` and `right`.
 fn pairs(left: &[NodeIndex], right: &[NodeIndex]) -> impl Iterator<Item = (NodeIndex, NodeIndex)> {
     left.iter()
         .flat_map(|one| right.iter().map(|other| (*one, *other)))
 }
 
-/// How long a node does nothing when it is started again.
+/// The maximum downtime of a node during a restart.
 const DOWN_MAX: Duration = Duration::from_millis(300);
 
-/// Slows down paths from `node` or to it. Nothing is lost there: a stream would send it again only after some
-/// of these latencies, and hold back for longer than anybody waits what comes after it.
+/// Slows down the paths from or to `node`.
+///
+/// These paths lose no packets. A stream would retransmit only after several of these latencies,
+/// and head-of-line blocking would then exceed every timeout.
 pub(super) fn slow_paths(
     rng: &mut ChaCha8Rng,
     node: NodeIndex,
@@ -280,7 +288,7 @@ pub(super) fn slow_paths(
     faults
 }
 
-/// Cuts `node` off, and starts the others again, one by one.
+/// Partitions `node`, and restarts the other nodes one by one.
 pub(super) fn rolling(
     rng: &mut ChaCha8Rng,
     node: NodeIndex,
@@ -302,7 +310,7 @@ pub(super) fn rolling(
     faults
 }
 
-/// Crashes `node` and so many others, within a short while, that those that are left are no majority.
+/// Crashes a majority of the nodes, including `node`, within a short time.
 pub(super) fn majorities(
     rng: &mut ChaCha8Rng,
     node: NodeIndex,
@@ -325,7 +333,7 @@ pub(super) fn majorities(
     faults
 }
 
-/// Has the disk of the first node fall behind for so long, and then the node crash.
+/// Slows down the disk of the first node for the duration `lasts`, and then crashes the node.
 pub(super) fn slow_creator(rng: &mut ChaCha8Rng, lasts: Duration) -> Vec<(Duration, Fault)> {
     let creator = NodeIndex(0);
     let down = between(rng, Duration::ZERO, DOWN_MAX);
@@ -337,7 +345,7 @@ pub(super) fn slow_creator(rng: &mut ChaCha8Rng, lasts: Duration) -> Vec<(Durati
     ]
 }
 
-/// How long drivers collect inputs before they take outputs.
+/// Generates the time for which drivers batch inputs before they poll outputs.
 pub(super) fn draw_collects(streams: &Streams) -> Duration {
     let rng = &mut streams.stream("plan/driver");
     if chance(rng, 200_000) {

@@ -70,7 +70,7 @@ impl Cluster {
         }
     }
 
-    /// Takes note of what a campaign has to come across, before the step is taken note of.
+    /// Reports the coverage points of a step. Call this before the harness stores the new status.
     fn notes_what_is_rare(&mut self, node: NodeIndex, machine: &Driven, status: &Status<'_>) {
         let seen = &self.harness.node(&peer(node)).seen;
         let there = machine.entry(seen.last.index).map(|entry| entry.term);
@@ -96,7 +96,7 @@ impl Cluster {
         }
     }
 
-    /// The member leads a term that it did not lead before.
+    /// Reports the coverage points of a newly elected leader.
     fn is_elected_in(&mut self, node: NodeIndex, status: &Status<'_>) {
         if status.term > Term(1) && status.last.index.0 > status.commit.0 + 1 {
             self.coverage.reach(rare::TAIL_AT_ELECTION);

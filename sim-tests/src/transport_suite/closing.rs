@@ -1,4 +1,4 @@
-//! How connections and endpoints end, and what the peer learns of it.
+//! Closing connections and endpoints, as observed by both peers.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ fn by_peer(code: CloseCode, reason: &str) -> ConnectionError {
     ConnectionError::ClosedByPeer { code, reason }
 }
 
-/// Both ends can tell why it was closed, and the first close counts.
+/// Both ends see the close code, the peer also sees the reason, and the first close wins.
 pub async fn the_code_and_the_reason_of_a_close_are_seen_by_the_peer(world: World) {
     let pair = Pair::start(&world).await;
     pair.b_to_a.close(CODE, "frame 7 is out of order");
@@ -31,8 +31,8 @@ pub async fn the_code_and_the_reason_of_a_close_are_seen_by_the_peer(world: Worl
     assert_eq!(pair.b_to_a.close_reason(), Some(local));
 }
 
-/// Whatever waits on a connection is told when it ends, and what comes later fails at once.
-pub async fn a_close_ends_what_waits_on_the_connection(world: World) {
+/// A close fails all pending operations, and later operations fail immediately.
+pub async fn close_fails_pending_operations(world: World) {
     let pair = Pair::start(&world).await;
     let ((mut send, mut recv), _kept) = pair.stream().await;
     let connection = &pair.a_to_b;
@@ -74,7 +74,7 @@ pub async fn an_acknowledged_stream_can_be_read_after_the_close(world: World) {
     assert_eq!(try_read_to_end(&mut *recv).await, Ok(sent.to_vec()));
 }
 
-/// A connection that nobody holds does not stay open.
+/// A connection closes when its last handle is dropped.
 pub async fn dropping_all_handles_closes_the_connection(world: World) {
     let Pair {
         a,
@@ -90,14 +90,15 @@ pub async fn dropping_all_handles_closes_the_connection(world: World) {
     assert_eq!(seen, by_peer(CloseCode::NONE, ""));
 }
 
-/// Closing an endpoint reaches every connection, and ends whatever waits on the endpoint.
-pub async fn a_closed_endpoint_tells_its_peers_and_does_nothing_more(world: World) {
+/// Closing an endpoint closes all of its connections and ends all pending operations on the
+/// endpoint.
+pub async fn closed_endpoint_notifies_peers_and_rejects_operations(world: World) {
     let pair = Pair::start(&world).await;
     let close = pair.b.endpoint.close(CloseCode::GRACEFUL_SHUTDOWN);
     let all = join(pair.b.endpoint.accept(), close);
     let (accepted, ()) = pair.a.within("the close", all).await;
     assert!(accepted.is_none());
-    let seen = pair.a.within("the news", pair.a_to_b.closed()).await;
+    let seen = pair.a.within("the close notification", pair.a_to_b.closed()).await;
     assert_eq!(seen, by_peer(CloseCode::GRACEFUL_SHUTDOWN, ""));
     let code = CloseCode::GRACEFUL_SHUTDOWN;
     let local = Some(ConnectionError::ClosedLocally { code });
@@ -109,9 +110,9 @@ pub async fn a_closed_endpoint_tells_its_peers_and_does_nothing_more(world: Worl
     assert!(again.is_some(), "a second close has nothing to wait for");
 }
 
-/// The socket is free after a close, though handles of old connections are kept, and a node that comes back
-/// there with its key is the same peer.
-pub async fn a_node_is_reached_again_after_its_endpoint_was_bound_anew(world: World) {
+/// A close releases the socket even if handles of old connections remain. A node that binds the
+/// address again with the same key is the same peer.
+pub async fn node_is_reachable_after_rebinding(world: World) {
     let Pair {
         a,
         b,

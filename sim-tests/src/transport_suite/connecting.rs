@@ -1,4 +1,4 @@
-//! Dialling, accepting, identities, datagrams.
+//! Dialling, accepting, peer identities and datagrams.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use smalti_core::runtime::{Connection, DialError, SendDatagramError};
 
 use super::{ECHO, Node, OTHER, Pair, UNKNOWN, World};
 
-/// Keys are proved both ways, and both ends name the same protocol.
+/// Both ends are authenticated and report the same protocol.
 pub async fn both_ends_know_each_other_and_the_protocol(world: World) {
     let pair = Pair::start(&world).await;
     assert_eq!(pair.a_to_b.peer(), pair.b.key.peer_id());
@@ -31,7 +31,7 @@ pub async fn both_ends_know_each_other_and_the_protocol(world: World) {
 }
 
 /// Exported keying material agrees at both ends, and differs by connection, label and context.
-pub async fn keying_material_is_shared_by_both_ends_and_nobody_else(world: World) {
+pub async fn keying_material_is_unique_to_the_connection(world: World) {
     let pair = Pair::start(&world).await;
     let (again, _) = pair.a.connect(&pair.b, ECHO).await;
     let export = |connection: &Arc<dyn Connection>, label: &[u8], context: &[u8]| {
@@ -44,8 +44,8 @@ pub async fn keying_material_is_shared_by_both_ends_and_nobody_else(world: World
     assert_ne!(material, export(&again, b"label", b"context"));
 }
 
-/// A dialer that meets another peer than it asked for is told so.
-pub async fn whoever_answers_must_hold_the_key(world: World) {
+/// A dial fails with `WrongPeer` if a different peer answers.
+pub async fn dial_rejects_wrong_peer(world: World) {
     let (a, b) = (
         Node::start(&world, "a").await,
         Node::start(&world, "b").await,
@@ -56,19 +56,19 @@ pub async fn whoever_answers_must_hold_the_key(world: World) {
         .dial(Some(somebody_else), b.endpoint.addresses(), ECHO);
     let refused = smalti_core::select! {
         refused = a.within("the dial", dial) => refused,
-        _ = b.endpoint.accept() => panic!("a dialer that was not looking for b was accepted"),
+        _ = b.endpoint.accept() => panic!("b accepted a dial that was meant for another peer"),
     };
     match refused.err() {
         Some(DialError::WrongPeer { peer, address }) => {
             assert_eq!(peer, somebody_else);
             assert!(b.endpoint.addresses().contains(&address));
         }
-        other => panic!("not a wrong peer: {other:?}"),
+        other => panic!("expected `WrongPeer`, got {other:?}"),
     }
 }
 
-/// A dialer that asks for nobody is told who has answered.
-pub async fn whoever_answers_is_named(world: World) {
+/// A dial without an expected peer id reports the id of the peer that answered.
+pub async fn dial_without_peer_id_reports_the_peer(world: World) {
     let (a, b) = (
         Node::start(&world, "a").await,
         Node::start(&world, "b").await,
@@ -80,14 +80,14 @@ pub async fn whoever_answers_is_named(world: World) {
     assert_eq!(accepted.map(|it| it.peer()), Some(a.key.peer_id()));
 }
 
-/// A protocol that the peer does not speak is an error of its own.
+/// A dial with a protocol that the peer does not support fails with a distinct error.
 pub async fn an_unknown_protocol_is_refused_and_others_are_served(world: World) {
     let (a, b) = (
         Node::start(&world, "a").await,
         Node::start(&world, "b").await,
     );
     let refused = a.within("the dial", a.dial(&b, UNKNOWN));
-    // The acceptor takes part only while somebody accepts.
+    // The acceptor only performs handshakes while `accept` is being polled.
     let refused = smalti_core::select! {
         refused = refused => refused,
         _ = b.endpoint.accept() => panic!("an unknown protocol was accepted"),
@@ -101,8 +101,8 @@ pub async fn an_unknown_protocol_is_refused_and_others_are_served(world: World) 
     a.within("the dial", a.connect(&b, ECHO)).await;
 }
 
-/// A dial to where nobody listens ends, and says where it has tried.
-pub async fn a_dial_to_nobody_ends(world: World) {
+/// A dial to an address without a listener fails and reports the addresses that were tried.
+pub async fn dial_to_dead_address_fails(world: World) {
     let a = Node::start(&world, "a").await;
     let (peer, addresses) = (Some(SecretKey::from("b").peer_id()), vec![world.nobody]);
     let started = a.runtime.now();
@@ -115,16 +115,17 @@ pub async fn a_dial_to_nobody_ends(world: World) {
     assert!(a.runtime.now().since(started) < Duration::from_secs(30));
 }
 
-/// Without an address there is nothing to wait for.
-pub async fn a_dial_without_addresses_ends_at_once(world: World) {
+/// A dial without addresses fails immediately.
+pub async fn dial_without_addresses_fails_immediately(world: World) {
     let a = Node::start(&world, "a").await;
     let peer = Some(SecretKey::from("b").peer_id());
     let dial = a.endpoint.dial(peer, Vec::new(), ECHO);
-    let result = dial.now_or_never().expect("it need not wait");
+    let result = dial.now_or_never().expect("the dial fails immediately");
     assert_eq!(result.err(), Some(DialError::NoAddress { peer }));
 }
 
-/// Dead addresses, and another node's, do not keep a dial from the right one.
+/// Dead addresses and addresses of other nodes do not prevent a dial from reaching the correct
+/// address.
 pub async fn a_dial_finds_the_one_address_that_answers(world: World) {
     let (a, b) = (
         Node::start(&world, "a").await,
@@ -143,7 +144,7 @@ pub async fn a_dial_finds_the_one_address_that_answers(world: World) {
     assert_eq!(dialled.ok().map(|c| c.peer()), Some(b.key.peer_id()));
 }
 
-/// Connections for different protocols meet at the same address and stay apart.
+/// Connections for different protocols share an address but are independent.
 pub async fn many_protocols_share_one_socket(world: World) {
     let pair = Pair::start(&world).await;
     let (dialled, accepted) = pair.a.connect(&pair.b, OTHER).await;
@@ -156,8 +157,8 @@ pub async fn many_protocols_share_one_socket(world: World) {
     assert_eq!(pair.a_to_b.close_reason(), None);
 }
 
-/// Dials that cross make two connections; which one stays is decided above the transport.
-pub async fn two_nodes_may_dial_each_other_at_once(world: World) {
+/// Simultaneous dials create two connections. A higher layer decides which one to retain.
+pub async fn simultaneous_dials_both_succeed(world: World) {
     let (a, b) = (
         Node::start(&world, "a").await,
         Node::start(&world, "b").await,
@@ -170,8 +171,8 @@ pub async fn two_nodes_may_dial_each_other_at_once(world: World) {
     assert_eq!(second.close_reason(), None);
 }
 
-/// Handshakes do not wait for each other, and none is lost.
-pub async fn many_dialers_are_accepted_at_once(world: World) {
+/// Handshakes run concurrently, and none is lost.
+pub async fn concurrent_dials_are_all_accepted(world: World) {
     let center = Node::start(&world, "center").await;
     let names = ["1", "2", "3", "4", "5", "6", "7", "8"];
     let nodes = join_all(names.iter().map(|name| Node::start(&world, name))).await;
@@ -191,7 +192,7 @@ pub async fn many_dialers_are_accepted_at_once(world: World) {
     assert_eq!(accepted, expected);
 }
 
-/// Accepting is cancellation safe: in the midst of a handshake, too.
+/// `accept` is cancel safe, even during a handshake.
 pub async fn an_abandoned_accept_loses_no_connection(world: World) {
     let (a, b) = (
         Node::start(&world, "a").await,
@@ -219,8 +220,8 @@ async fn nap(node: &Node) {
     node.runtime.sleep_until(deadline, "nap").await;
 }
 
-/// Datagrams may be lost, but not changed or cut.
-pub async fn datagrams_arrive_whole_and_too_long_ones_are_refused(world: World) {
+/// Datagrams can be lost, but are never modified or truncated.
+pub async fn datagrams_arrive_intact_and_oversized_ones_are_rejected(world: World) {
     let pair = Pair::start(&world).await;
     for (from, to) in [(&pair.a_to_b, &pair.b_to_a), (&pair.b_to_a, &pair.a_to_b)] {
         let send = async {
@@ -231,7 +232,7 @@ pub async fn datagrams_arrive_whole_and_too_long_ones_are_refused(world: World) 
         };
         let received = smalti_core::select! {
             received = pair.a.within("a datagram", to.read_datagram()) => received,
-            () = send => unreachable!("it sends for ever"),
+            () = send => unreachable!("the sender never stops"),
         };
         assert_eq!(received, Ok(super::pattern(1_000)));
         let len = 70_000;
@@ -240,13 +241,13 @@ pub async fn datagrams_arrive_whole_and_too_long_ones_are_refused(world: World) 
                 assert_eq!(told, len);
                 assert!((1_000..len).contains(&max));
             }
-            other => panic!("not too large: {other:?}"),
+            other => panic!("expected `TooLarge`, got {other:?}"),
         }
     }
 }
 
-/// What an endpoint calls its addresses are such that others can use.
-pub async fn addresses_can_be_dialled_and_stay_while_nothing_changes(world: World) {
+/// The addresses that an endpoint reports can be dialled by other nodes.
+pub async fn addresses_are_dialable_and_stable(world: World) {
     let (a, b) = (
         Node::start(&world, "a").await,
         Node::start(&world, "b").await,
@@ -264,7 +265,7 @@ pub async fn addresses_can_be_dialled_and_stay_while_nothing_changes(world: Worl
     assert!(b.endpoint.addresses_changed().now_or_never().is_none());
 }
 
-/// Sleep ends at its deadline or later; a deadline in the past ends at once.
+/// A sleep ends at or after its deadline, and immediately if the deadline has passed.
 pub async fn the_clock_runs_and_wakes(world: World) {
     let clock = (world.runtime)();
     let deadline = clock.now() + Duration::from_millis(5);
@@ -275,13 +276,13 @@ pub async fn the_clock_runs_and_wakes(world: World) {
     assert!(never.now_or_never().is_none());
 }
 
-/// No seed is given twice.
+/// No seed is returned twice.
 pub async fn seeds_differ(world: World) {
     let (a, b) = ((world.runtime)(), (world.runtime)());
     let seeds = [a.seed("x"), a.seed("x"), a.seed("y"), b.seed("x")];
     for (i, seed) in seeds.iter().enumerate() {
         assert!(!seeds[..i].contains(seed));
     }
-    // An async function, like all cases, that has nothing to wait for.
+    // Every case must be an async function, but this one has nothing to await.
     std::future::ready(()).await;
 }

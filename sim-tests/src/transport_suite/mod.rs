@@ -1,9 +1,10 @@
-//! What every transport must do, as tests written against core's traits alone.
+//! A conformance suite for transports, which uses only the traits of `smalti-core`.
 //!
-//! The same functions run over QUIC on this machine and over the simulated network, so that whatever core
-//! relies on holds for both. [`transport_suite!`](macro@crate::transport_suite) makes a test of each.
+//! The suite runs over real QUIC on the local host and over the simulated network, so that both
+//! provide every behaviour that the core relies on.
+//! [`transport_suite!`](macro@crate::transport_suite) generates a test for each case.
 //!
-//! They wait for conditions, and use the clock only as a bound that a failure would hit.
+//! Cases wait for conditions, and use the clock only for timeouts.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -25,45 +26,46 @@ use smalti_core::runtime::{
     SendStream, StreamError,
 };
 
-/// Makes a test of each function of the suite; `$run` is a `fn(Case)` that runs it in some world.
+/// Generates a test for each case of the suite. `$run` is a `fn(Case)` that runs a case in some
+/// environment.
 #[macro_export]
 macro_rules! transport_suite {
     ($run:path) => {
         $crate::transport_suite! { $run:
             connecting::both_ends_know_each_other_and_the_protocol
-            connecting::keying_material_is_shared_by_both_ends_and_nobody_else
-            connecting::whoever_answers_must_hold_the_key
-            connecting::whoever_answers_is_named
+            connecting::keying_material_is_unique_to_the_connection
+            connecting::dial_rejects_wrong_peer
+            connecting::dial_without_peer_id_reports_the_peer
             connecting::an_unknown_protocol_is_refused_and_others_are_served
-            connecting::a_dial_to_nobody_ends
-            connecting::a_dial_without_addresses_ends_at_once
+            connecting::dial_to_dead_address_fails
+            connecting::dial_without_addresses_fails_immediately
             connecting::a_dial_finds_the_one_address_that_answers
             connecting::many_protocols_share_one_socket
-            connecting::two_nodes_may_dial_each_other_at_once
-            connecting::many_dialers_are_accepted_at_once
+            connecting::simultaneous_dials_both_succeed
+            connecting::concurrent_dials_are_all_accepted
             connecting::an_abandoned_accept_loses_no_connection
-            connecting::datagrams_arrive_whole_and_too_long_ones_are_refused
-            connecting::addresses_can_be_dialled_and_stay_while_nothing_changes
+            connecting::datagrams_arrive_intact_and_oversized_ones_are_rejected
+            connecting::addresses_are_dialable_and_stable
             connecting::the_clock_runs_and_wakes
             connecting::seeds_differ
             streams::bytes_arrive_in_order_and_end
-            streams::writes_take_from_the_front_and_leave_the_rest
-            streams::a_read_gives_no_more_than_its_limit
+            streams::partial_write_consumes_a_prefix
+            streams::read_respects_its_limit
             streams::a_finished_stream_is_delivered_after_its_sender_is_dropped
             streams::a_reset_is_seen_by_the_reader
             streams::a_stop_is_seen_by_the_writer
             streams::a_sender_dropped_unfinished_resets_the_stream
             streams::a_dropped_receiver_stops_the_stream
-            streams::a_closed_half_takes_and_gives_nothing
-            streams::a_reader_that_does_not_read_holds_back_its_writer_alone
-            streams::many_streams_run_side_by_side_in_both_directions
+            streams::closed_half_rejects_reads_and_writes
+            streams::backpressure_blocks_only_the_unread_stream
+            streams::many_streams_run_concurrently_in_both_directions
             streams::a_hundred_streams_may_be_open_at_once
             closing::the_code_and_the_reason_of_a_close_are_seen_by_the_peer
-            closing::a_close_ends_what_waits_on_the_connection
+            closing::close_fails_pending_operations
             closing::an_acknowledged_stream_can_be_read_after_the_close
             closing::dropping_all_handles_closes_the_connection
-            closing::a_closed_endpoint_tells_its_peers_and_does_nothing_more
-            closing::a_node_is_reached_again_after_its_endpoint_was_bound_anew
+            closing::closed_endpoint_notifies_peers_and_rejects_operations
+            closing::node_is_reachable_after_rebinding
         }
     };
     ($run:path: $($module:ident::$name:ident)*) => {
@@ -76,31 +78,31 @@ macro_rules! transport_suite {
     };
 }
 
-/// A test of the suite.
+/// A test case of the suite.
 pub type Case = fn(World) -> BoxFuture<'static, ()>;
 
-/// Where the suite runs.
+/// The environment in which the suite runs.
 #[derive(Clone)]
 pub struct World {
-    /// Makes the runtime of one more node.
+    /// Creates the runtime for a new node.
     pub runtime: Arc<dyn Fn() -> Arc<dyn Runtime> + Send + Sync>,
-    /// Where nodes listen; the port is free.
+    /// The addresses to which nodes bind. The port must be available.
     pub listen: Vec<SocketAddr>,
-    /// Where nobody listens.
+    /// An address without a listener.
     pub nobody: SocketAddr,
 }
 
-/// No case takes longer, by its own clock.
+/// The timeout of each step, measured by the runtime's clock.
 const BOUND: Duration = Duration::from_secs(60);
 
-/// A protocol that all nodes of the suite speak.
+/// A protocol that all nodes of the suite support.
 pub const ECHO: Alpn = Alpn::new("/suite/echo/1");
-/// Another one.
+/// A second protocol that all nodes support.
 pub const OTHER: Alpn = Alpn::new("/suite/other/1");
-/// One that none speaks.
+/// A protocol that no node supports.
 pub const UNKNOWN: Alpn = Alpn::new("/suite/unknown/1");
 
-/// A node of the suite: an endpoint and what belongs to it.
+/// An endpoint with its runtime and key.
 struct Node {
     runtime: Arc<dyn Runtime>,
     endpoint: Arc<dyn Endpoint>,
@@ -133,7 +135,7 @@ impl Node {
         self.endpoint.dial(Some(peer), addresses, protocol).await
     }
 
-    /// Both ends of a new connection to `to`.
+    /// Connects to `to` and returns both ends of the connection.
     async fn connect(
         &self,
         to: &Self,
@@ -147,7 +149,7 @@ impl Node {
         )
     }
 
-    /// The output of `future`, which must come within the suite's bound.
+    /// Returns the output of `future`, or panics after the suite's timeout.
     async fn within<T>(&self, what: &str, future: impl Future<Output = T>) -> T {
         within(&*self.runtime, what, future).await
     }
@@ -173,7 +175,8 @@ impl Pair {
         }
     }
 
-    /// Both ends of a new stream; its first byte, which opens it at the acceptor, is read.
+    /// Opens a stream and returns both ends. The first byte, which opens the stream at the
+    /// acceptor, has already been read.
     async fn stream(&self) -> (BiStream, BiStream) {
         let open = async {
             let mut stream = self.a_to_b.open().await.expect("the connection is open");
@@ -193,7 +196,7 @@ async fn within<T>(clock: &dyn Runtime, what: &str, future: impl Future<Output =
     let deadline = clock.now() + BOUND;
     smalti_core::select! {
         output = future => output,
-        () = clock.sleep_until(deadline, "bound of the suite") => panic!("{what} takes too long"),
+        () = clock.sleep_until(deadline, "bound of the suite") => panic!("timed out waiting for {what}"),
     }
 }
 
@@ -209,7 +212,7 @@ async fn write(stream: &mut dyn SendStream, bytes: Bytes) {
     try_write(stream, bytes).await.expect("the peer reads");
 }
 
-/// All that still comes, to the end of the stream.
+/// Reads the rest of the stream.
 async fn try_read_to_end(stream: &mut dyn RecvStream) -> Result<Vec<u8>, StreamError> {
     let mut bytes = Vec::new();
     loop {
@@ -230,7 +233,7 @@ async fn read_to_end(stream: &mut dyn RecvStream) -> Vec<u8> {
         .expect("the peer writes and ends")
 }
 
-/// The next `len` bytes.
+/// Reads exactly `len` bytes.
 async fn read(stream: &mut dyn RecvStream, len: usize) -> Vec<u8> {
     let mut bytes = Vec::new();
     while bytes.len() < len {
@@ -245,7 +248,8 @@ async fn read(stream: &mut dyn RecvStream, len: usize) -> Vec<u8> {
     bytes
 }
 
-/// Whether `stream` takes some of `bytes` at once; what it takes is cut off.
+/// Returns whether `stream` accepts any of `bytes` without blocking. The accepted prefix is removed
+/// from `bytes`.
 async fn takes(stream: &mut dyn SendStream, bytes: &mut Bytes) -> bool {
     let chunks = std::slice::from_mut(bytes);
     poll_fn(|cx| match stream.poll_write(cx, chunks) {
@@ -255,7 +259,7 @@ async fn takes(stream: &mut dyn SendStream, bytes: &mut Bytes) -> bool {
     .await
 }
 
-/// Bytes of which no two stretches are alike.
+/// Returns `len` bytes of a non-repeating pattern.
 fn pattern(len: usize) -> Bytes {
     (0..len).map(|i| (i ^ (i >> 8) ^ (i >> 16)) as u8).collect()
 }

@@ -1,4 +1,4 @@
-//! Streams: order, ends, and how the two ends hold each other back.
+//! Stream ordering, termination and flow control.
 
 use std::future::poll_fn;
 
@@ -11,7 +11,7 @@ use super::{Pair, World, pattern, read, read_to_end, takes, try_read_to_end, try
 
 const CODE: CloseCode = CloseCode::TOO_MANY;
 
-/// Several times every window, in pieces of odd lengths.
+/// Transfers several times the size of every flow control window, in chunks of irregular length.
 pub async fn bytes_arrive_in_order_and_end(world: World) {
     let pair = Pair::start(&world).await;
     let ((mut send, _recv), (_send, mut recv)) = pair.stream().await;
@@ -33,8 +33,8 @@ pub async fn bytes_arrive_in_order_and_end(world: World) {
     assert_eq!(ended, Ok(None));
 }
 
-/// Chunks that were taken are empty, and what is left of the others follows on.
-pub async fn writes_take_from_the_front_and_leave_the_rest(world: World) {
+/// A write empties the chunks that it accepts and leaves the remaining bytes in order.
+pub async fn partial_write_consumes_a_prefix(world: World) {
     let pair = Pair::start(&world).await;
     let ((mut send, _recv), (_send, mut recv)) = pair.stream().await;
     let sent = pattern(300_000);
@@ -61,8 +61,8 @@ pub async fn writes_take_from_the_front_and_leave_the_rest(world: World) {
     assert!(received == sent);
 }
 
-/// A small limit is kept to the byte.
-pub async fn a_read_gives_no_more_than_its_limit(world: World) {
+/// A read never exceeds its limit, even a small one.
+pub async fn read_respects_its_limit(world: World) {
     let pair = Pair::start(&world).await;
     let ((mut send, _recv), (_send, mut recv)) = pair.stream().await;
     write(&mut *send, pattern(1_000)).await;
@@ -83,7 +83,7 @@ pub async fn a_read_gives_no_more_than_its_limit(world: World) {
     assert_eq!(received, pattern(1_000));
 }
 
-/// Finishing is a promise that dropping does not break.
+/// Dropping the sender after `finish` does not discard data.
 pub async fn a_finished_stream_is_delivered_after_its_sender_is_dropped(world: World) {
     let pair = Pair::start(&world).await;
     let ((mut send, recv), (_send, mut reader)) = pair.stream().await;
@@ -94,7 +94,7 @@ pub async fn a_finished_stream_is_delivered_after_its_sender_is_dropped(world: W
     assert!(received == pattern(100_000));
 }
 
-/// A reset carries its code, and is not mistaken for the end later on.
+/// A reset carries its code, and later reads do not mistake it for the end of the stream.
 pub async fn a_reset_is_seen_by_the_reader(world: World) {
     let pair = Pair::start(&world).await;
     let ((mut send, _recv), (_send, mut recv)) = pair.stream().await;
@@ -105,7 +105,7 @@ pub async fn a_reset_is_seen_by_the_reader(world: World) {
     }
 }
 
-/// A stop carries its code to writes and to whoever waits for it.
+/// A stop delivers its code to writes and to `poll_stopped`.
 pub async fn a_stop_is_seen_by_the_writer(world: World) {
     let pair = Pair::start(&world).await;
     let ((mut send, _recv), (_send, mut recv)) = pair.stream().await;
@@ -119,7 +119,7 @@ pub async fn a_stop_is_seen_by_the_writer(world: World) {
     );
 }
 
-/// What was cut off must not look complete.
+/// A truncated stream must not appear complete.
 pub async fn a_sender_dropped_unfinished_resets_the_stream(world: World) {
     let pair = Pair::start(&world).await;
     let ((send, _recv), (_send, mut recv)) = pair.stream().await;
@@ -128,7 +128,7 @@ pub async fn a_sender_dropped_unfinished_resets_the_stream(world: World) {
     assert_eq!(reading.await, Err(StreamError::Reset(CloseCode::NONE)));
 }
 
-/// Nobody writes to where nobody reads.
+/// Dropping the receiver stops the writer.
 pub async fn a_dropped_receiver_stops_the_stream(world: World) {
     let pair = Pair::start(&world).await;
     let ((mut send, _recv), (_send, recv)) = pair.stream().await;
@@ -138,8 +138,8 @@ pub async fn a_dropped_receiver_stops_the_stream(world: World) {
     assert_eq!(code, Ok(Some(CloseCode::NONE)));
 }
 
-/// What this side has ended is an error of its own, at once.
-pub async fn a_closed_half_takes_and_gives_nothing(world: World) {
+/// Operations on a locally closed half fail immediately with a distinct error.
+pub async fn closed_half_rejects_reads_and_writes(world: World) {
     let pair = Pair::start(&world).await;
     let ((mut finished, mut stopped), _kept) = pair.stream().await;
     finished.finish();
@@ -162,11 +162,11 @@ pub async fn a_closed_half_takes_and_gives_nothing(world: World) {
     assert_eq!(after_reset, Err(StreamError::Closed));
 }
 
-/// A stream whose reader does not read takes a bounded number of bytes, then none, while its neighbours on
-/// the connection go on; once it is read, all comes.
-pub async fn a_reader_that_does_not_read_holds_back_its_writer_alone(world: World) {
+/// A stream that is not being read accepts a bounded number of bytes and then blocks, while other
+/// streams on the connection make progress. All data arrives once reading resumes.
+pub async fn backpressure_blocks_only_the_unread_stream(world: World) {
     const BOUND: usize = 64 << 20;
-    /// Round trips without a byte taken after which the writer counts as held back.
+    /// The number of round trips without progress after which the writer counts as blocked.
     const QUIET_ROUNDS: usize = 20;
     let pair = Pair::start(&world).await;
     let ((mut send, _recv), (_send, mut recv)) = pair.stream().await;
@@ -178,7 +178,7 @@ pub async fn a_reader_that_does_not_read_holds_back_its_writer_alone(world: Worl
         let before = rest.len();
         let taken = takes(&mut *send, &mut rest).await;
         written += before - rest.len();
-        assert!(written < BOUND, "the writer is never held back");
+        assert!(written < BOUND, "the writer never experiences backpressure");
         if rest.is_empty() {
             rest = piece.clone();
         }
@@ -209,8 +209,8 @@ pub async fn a_reader_that_does_not_read_holds_back_its_writer_alone(world: Worl
     );
 }
 
-/// Streams opened from both ends, all at once, do not mix.
-pub async fn many_streams_run_side_by_side_in_both_directions(world: World) {
+/// Streams that both ends open concurrently do not mix their data.
+pub async fn many_streams_run_concurrently_in_both_directions(world: World) {
     const COUNT: usize = 32;
     let pair = Pair::start(&world).await;
     let ask = |connection: &std::sync::Arc<dyn Connection>, n: usize| {
@@ -239,7 +239,7 @@ pub async fn many_streams_run_side_by_side_in_both_directions(world: World) {
     pair.a.within("the streams", join(asked, answered)).await;
 }
 
-/// As many as there can well be subscriptions between two nodes.
+/// Two nodes can plausibly have this many subscriptions between them.
 pub async fn a_hundred_streams_may_be_open_at_once(world: World) {
     const COUNT: usize = 100;
     let pair = Pair::start(&world).await;

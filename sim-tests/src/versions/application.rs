@@ -1,5 +1,5 @@
-//! What a node does, whichever version it runs: it counts in a durable group and in a durable map, and tells the others by a stream that it
-//! is there.
+//! The application that both versions run. Each node counts in a durable group and in a durable
+//! map, and publishes heartbeats on a stream.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,49 +17,51 @@ use smalti_messaging::datum::Datum;
 
 use super::told::{Place, Said};
 
-/// Both versions do the same.
+/// The state machine signature, which both versions share because they behave identically.
 pub(super) const SIGNATURE: UniqueId = unique_id!("ledger of the versions 1");
 
-/// Between two commands, and two ticks.
+/// The interval between two commands, and between two heartbeats.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How long a command is tried for.
+/// The timeout of a command, including retries.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The types of one version of the application.
 pub trait Version: 'static {
-    /// The state machine, which begins with nothing counted.
+    /// The state machine, whose default state has no counts.
     type Machine: StateMachine<Output = (), Query = (), QueryResult = Counts> + Default;
-    /// What nodes tell each other.
+    /// The heartbeat message.
     type Tick: Datum;
-    /// What they keep in a map.
+    /// The value type of the map.
     type Note: Value;
 
-    /// What it is called.
+    /// The name of the version.
     const NAME: &'static str;
 
-    /// The command that counts.
+    /// Returns the command that records `number` for `writer`.
     fn count(writer: u32, number: u64) -> <Self::Machine as StateMachine>::Command;
-    /// A command that only this version knows, and that changes nothing that is compared.
+    /// Returns a command that only this version knows, if there is one. The command does not affect
+    /// the compared state.
     fn novelty(writer: u32) -> Option<<Self::Machine as StateMachine>::Command>;
-    /// Says that `writer` is there.
+    /// Returns a heartbeat from `writer`.
     fn tick(writer: u32) -> Self::Tick;
-    /// The node that said so.
+    /// Returns the sender of a heartbeat.
     fn writer(tick: &Self::Tick) -> u32;
-    /// Keeps a number.
+    /// Returns a map value that holds `number`.
     fn note(number: u64) -> Self::Note;
-    /// The number that was kept.
+    /// Returns the number in a map value.
     fn number(note: &Self::Note) -> u64;
 }
 
-/// How far each writer has counted: the number that is next.
+/// The next number of each writer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counts(pub BTreeMap<u32, u64>);
 
 impl Counts {
-    /// Takes note of a number. One that was sent again changes nothing.
+    /// Records a number. Duplicates have no effect.
     ///
     /// # Panics
-    /// Where a number is missing before it: the group has lost it.
+    ///
+    /// Panics if an earlier number is missing, which means that the group has lost it.
     pub(super) fn note(&mut self, writer: u32, number: u64) {
         let next = self.0.entry(writer).or_default();
         assert!(
@@ -69,26 +71,27 @@ impl Counts {
         *next = (*next).max(number + 1);
     }
 
-    /// The number that is next for a writer.
+    /// Returns the next number of a writer.
     #[must_use]
     pub fn next(&self, writer: u32) -> u64 {
         self.0.get(&writer).copied().unwrap_or_default()
     }
 }
 
-/// What runs the application, and is told what comes of it.
+/// The test harness, which controls the application and receives its reports.
 pub trait Board: Send + Sync {
-    /// Takes note of what a node says.
+    /// Receives a report from the node.
     fn hear(&self, said: Said);
-    /// Whether the node is to try a command that only its version knows. Once such a command is in the log no node can go back to the
-    /// former version.
+    /// Returns whether the node should submit a command that only its version knows. Once such a
+    /// command is in the log, no node can be rolled back to the previous version.
     fn is_to_try(&self) -> bool;
 }
 
-/// Runs the application on a node until it ends.
+/// Runs the application on a node until it fails.
 ///
 /// # Errors
-/// What must not happen: a command is refused, or the group stops.
+///
+/// Fails if a command is unexpectedly rejected or the group stops.
 pub async fn serve<V: Version>(
     network: Network,
     writer: u32,
@@ -98,7 +101,7 @@ pub async fn serve<V: Version>(
     let counting = count::<V>(&network, writer, config.clone(), &board);
     let keeping = keep::<V>(&network, writer, config, &board);
     let telling = tell::<V>(&network, writer, &board);
-    // Each goes on until it fails.
+    // Each task runs until it fails.
     try_join3(counting, keeping, telling).await.map(|_| ())
 }
 
@@ -129,10 +132,11 @@ async fn count<V: Version>(
                 board.hear(Said::Acknowledged(Place::Group, number));
                 number += 1;
             }
-            // Nobody has led for a while. The same number is sent again: it counts once.
+            // The group had no leader for a while. Retrying the number is safe, because duplicates
+            // are ignored.
             Err(CommandError::TimedOut(_) | CommandError::Unknown) => {}
-            // A voter that has just come has not said yet which fields its version fills. What runs the application sees to it that writes are
-            // refused no longer than a failover takes.
+            // A voter that has just joined has not yet reported which fields its version sets. The
+            // harness checks that writes are not rejected for longer than a failover takes.
             Err(CommandError::IncompatibleSchema { .. }) => {}
             Err(error) => return Err(format!("number {number}: {error}").into()),
         }
@@ -145,7 +149,7 @@ async fn count<V: Version>(
                     board.hear(Said::Tried(Some(error.to_string())));
                 }
                 Err(CommandError::TimedOut(_) | CommandError::Unknown) => {}
-                Err(error) => return Err(format!("a new command: {error}").into()),
+                Err(error) => return Err(format!("the new command failed: {error}").into()),
             }
         }
         if let Ok(counts) = group.query((), smalti_core::Consistency::Weak).await {
@@ -155,7 +159,7 @@ async fn count<V: Version>(
     }
 }
 
-/// Has a map hold the latest number of each writer.
+/// Stores the latest number of each writer in a map.
 async fn keep<V: Version>(
     network: &Network,
     writer: u32,
@@ -177,7 +181,7 @@ async fn keep<V: Version>(
         match map.insert(writer, V::note(number)).await {
             Ok(written) => {
                 let before = written.output.as_ref().map_or(0, next);
-                // It may be there already where it was sent again.
+                // The number may already be present if this write is a retry.
                 if before != number && before != number + 1 {
                     return Err(format!("the map had {before} numbers instead of {number}").into());
                 }

@@ -1,11 +1,12 @@
-//! One application in two versions, whose types differ, and what must hold while nodes are given the other one.
+//! Two versions of an application with different types, and the checks for rolling upgrades and
+//! rollbacks between them.
 //!
-//! | file | what is in it |
+//! | Module | Purpose |
 //! | --- | --- |
-//! | `old`, `new` | the types of both versions |
-//! | `application` | what a node does, whichever version it runs |
-//! | `told` | what the nodes have said, and whether all is well with them |
-//! | `rolling` | the scenario `versions`: hosts of a simulation are given the other version, one by one, and back |
+//! | `old`, `new` | The types of the two versions |
+//! | `application` | The behaviour that both versions share |
+//! | `reports` | The reports of the nodes, and their checks |
+//! | `rolling` | The scenario `versions`, which upgrades and rolls back one host at a time |
 
 pub mod application;
 mod new;

@@ -1,4 +1,5 @@
-//! The version that nodes are given: fields were added, moved and widened, and there is a command more.
+//! The new version, in which fields are added, reordered and widened, and which has an additional
+//! command.
 
 use serde::{Deserialize, Serialize};
 use smalti_base::id::UniqueId;
@@ -9,17 +10,17 @@ use super::application::{Counts, SIGNATURE, Version};
 /// The second version.
 pub struct New;
 
-/// What its group executes.
+/// The commands of the group.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Op {
-    /// The next of a writer's numbers is this much higher.
+    /// Adds to a count of skipped numbers. The old version does not know this command.
     Skip {
         /// The writer.
         writer: u32,
-        /// How many numbers are left out.
+        /// The number of skipped numbers.
         by: u64,
     },
-    /// The next number of a writer.
+    /// Records the next number of a writer.
     Count(Count),
 }
 
@@ -33,7 +34,7 @@ pub struct Count {
     writer: u64,
 }
 
-/// What its nodes tell each other.
+/// The heartbeat message.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Tick {
     #[serde(default)]
@@ -42,7 +43,7 @@ pub struct Tick {
     from: u32,
 }
 
-/// What its nodes keep in a map.
+/// The value type of the map.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Note {
     text: Option<String>,
@@ -51,7 +52,7 @@ pub struct Note {
     weight: f64,
 }
 
-/// The state of its group.
+/// The state of the group.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Ledger {
     #[serde(default)]
@@ -117,7 +118,7 @@ impl StateMachine for Ledger {
     fn apply(&mut self, op: Op, _context: ApplyContext) {
         match op {
             Op::Count(Count { writer, number, .. }) => {
-                // Both versions count in the smaller types.
+                // The values of both versions fit into the narrower types.
                 self.next.note(writer as u32, number as u64);
             }
             Op::Skip { by, .. } => self.skipped += by,

@@ -1,4 +1,4 @@
-//! The version that all nodes run at first.
+//! The version that all nodes run initially.
 
 use serde::{Deserialize, Serialize};
 use smalti_base::id::UniqueId;
@@ -9,10 +9,10 @@ use super::application::{Counts, SIGNATURE, Version};
 /// The first version.
 pub struct Old;
 
-/// What its group executes.
+/// The commands of the group.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Op {
-    /// The next number of a writer.
+    /// Records the next number of a writer.
     Count(Count),
 }
 
@@ -23,19 +23,19 @@ pub struct Count {
     number: u64,
 }
 
-/// What its nodes tell each other.
+/// The heartbeat message.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Tick {
     writer: u32,
 }
 
-/// What its nodes keep in a map.
+/// The value type of the map.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Note {
     number: u32,
 }
 
-/// The state of its group.
+/// The state of the group.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Ledger {
     next: Counts,

@@ -1,5 +1,4 @@
-//! `versions`: the application on each host is replaced by its next version, one host at a time and under load, then by the former
-//! one again, and by the next for good.
+//! `versions`: a rolling upgrade under load, followed by a rollback and a final upgrade.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -26,26 +25,27 @@ const HOSTS: Nodes = Nodes {
     max: 5,
 };
 
-const REFUSED: &str = "a new command was refused while a voter did not know it";
+const REFUSED: &str = "a new command was rejected while a voter did not know it";
 const ACCEPTED: &str = "a new command was executed once all voters knew it";
-const AWAY: &str = "a new command was refused for a voter that was down";
+const AWAY: &str = "a new command was rejected because of a voter that was down";
 const SNAPSHOT: &str = "snapshots were taken often";
 
-/// How long the hosts may take to form the group, or one to come back: the time-outs of the group and of dialling.
+/// The time limit for forming the group or for a host to rejoin. The limit covers the group and
+/// dial timeouts.
 const BACK_WITHIN: Duration = Duration::from_secs(60);
-/// No acknowledgement may be further from the one before: a new leader is found, and commands are sent again.
+/// The maximum interval between two acknowledgements, which allows for an election and retries.
 const GAP_MAX: Duration = Duration::from_secs(15);
-/// How long a host is down, at most.
+/// The maximum downtime of a host.
 const DOWN_MAX: Duration = Duration::from_secs(3);
-/// After so long the others have given up their connections with a host that is down.
+/// The time after which the connections to a crashed host have timed out.
 const DISCONNECTED_AFTER: Duration = Duration::from_secs(12);
 
-/// What the hosts and the script tell each other.
+/// The state that the hosts share with the script.
 #[derive(Default)]
 struct Notes {
-    /// Which hosts run the new version.
+    /// Whether each host runs the new version.
     is_new: Vec<bool>,
-    /// Whether new hosts are to try new commands.
+    /// Whether upgraded hosts should submit new commands.
     is_to_try: bool,
     told: Told,
 }
@@ -58,7 +58,7 @@ impl Shared {
         self.0.lock().ignore_poison()
     }
 
-    /// Runs the version that the host has now.
+    /// Runs the version that is currently deployed on the host.
     async fn live(
         self,
         host: u32,
@@ -84,7 +84,7 @@ impl Shared {
     }
 }
 
-/// One host's way to tell.
+/// Forwards the reports of one host to the script.
 struct Host {
     host: u32,
     shared: Shared,
@@ -106,7 +106,8 @@ impl Scenario for Rolling {
     }
 
     fn description(&self) -> &'static str {
-        "applications are replaced by a version with other types, node by node, and back; nothing is lost or refused"
+        "rolling upgrade and rollback between versions with different types; no write is lost or \
+         rejected"
     }
 
     fn nodes(&self) -> Nodes {
@@ -127,7 +128,7 @@ impl Scenario for Rolling {
             config.log_window = 16;
             findings.reach(SNAPSHOT);
         }
-        // In another order each time, and down for another while.
+        // Each round starts at a random host, and each downtime is random.
         let mut steps = Vec::new();
         for _ in 0..3 {
             let first = below(rng, hosts as u64) as usize;
@@ -136,10 +137,10 @@ impl Scenario for Rolling {
                 steps.push(((first + host) % hosts, down));
             }
         }
-        // Of more than three, one that stays away may lose its vote.
+        // With more than three hosts, a host that stays down may be removed from the voters.
         let stays_away = hosts == 3 && chance(rng, 250_000);
         let drawn = vec![format!(
-            "{hosts} hosts, {steps:?}, the last old one stays away {stays_away}"
+            "{hosts} hosts, {steps:?}, extended downtime of the last old host: {stays_away}"
         )];
         let shared = Shared::default();
         shared.lock().is_new = vec![false; hosts];
@@ -173,7 +174,7 @@ impl Scenario for Rolling {
 
 struct Run {
     hosts: usize,
-    /// Whether the last host with the former version is down for long.
+    /// Whether the last host with the old version stays down for a long time.
     stays_away: bool,
     control: Control,
     shared: Shared,
@@ -185,13 +186,13 @@ impl Run {
         self.settles("at the start").await?;
         for (step, (host, down)) in steps.iter().enumerate() {
             let is_new = (step / self.hosts).is_multiple_of(2);
-            let when = format!("after {} became {is_new}", name(*host));
+            let when = format!("after restarting {} (new version: {is_new})", name(*host));
             self.control.crash(name(*host));
             self.shared.lock().is_new[*host] = is_new;
             self.serves(*down, "while a host was down").await?;
             if self.stays_away && step + 1 == self.hosts {
-                // It votes, and may come back with the version that it had.
-                self.serves(DISCONNECTED_AFTER, "while a host stayed away")
+                // The host is still a voter, and could return with its old version.
+                self.serves(DISCONNECTED_AFTER, "during the extended downtime of a host")
                     .await?;
                 self.is_refused(&format!("while {} was down", name(*host)))
                     .await?;
@@ -208,30 +209,31 @@ impl Run {
                 self.findings.reach(REFUSED);
             }
         }
-        // All are new now: so are the commands.
-        // The last one may not have told everybody yet.
+        // All hosts run the new version, so the new command must be accepted. The last host may not
+        // have announced its version to every node yet.
         let begun = self.control.elapsed();
         while let Some(why) = self.tries().await? {
             if self.control.elapsed() - begun > GAP_MAX {
-                return Err(format!("all voters know a new command, and {why}"));
+                return Err(format!("all voters know the new command, but it was rejected: {why}"));
             }
         }
         self.findings.reach(ACCEPTED);
-        self.settles("in the end").await
+        self.settles("at the end").await
     }
 
-    /// Expects that a new command is refused.
+    /// Checks that a new command is rejected.
     async fn is_refused(&self, when: &str) -> Result<(), String> {
         let why = self.tries().await?;
         why.map(drop)
-            .ok_or_else(|| format!("{when}: a command was executed that a voter does not know"))
+            .ok_or_else(|| format!("{when}: the group executed a command that a voter does not know"))
     }
 
-    /// Has new hosts try a new command. Gives why it was refused, if it was.
+    /// Instructs the upgraded hosts to submit a new command. Returns the error if the command was
+    /// rejected.
     async fn tries(&self) -> Result<Option<String>, String> {
         {
             let mut notes = self.shared.lock();
-            // Another host may have told of the last one late.
+            // Discard late results of the previous attempt.
             notes.told.take_tried();
             notes.is_to_try = true;
         }
@@ -247,7 +249,8 @@ impl Run {
         }
     }
 
-    /// Waits until every host has counted, heard every other one, and holds what the others hold, while writes go on.
+    /// Waits until every host has written, has received heartbeats from all other hosts, and has
+    /// all previously acknowledged writes. Writes must continue meanwhile.
     async fn settles(&self, when: &str) -> Result<(), String> {
         let mark = self.shared.lock().told.mark();
         let begun = self.control.elapsed();
@@ -262,12 +265,12 @@ impl Run {
             let taken = self.control.elapsed() - begun;
             if taken > BACK_WITHIN {
                 let told = &notes.told;
-                return Err(format!("{when}, not all is well after {taken:?}: {told:?}"));
+                return Err(format!("{when}: not converged after {taken:?}: {told:?}"));
             }
         }
     }
 
-    /// Lets time pass, in which the others serve on.
+    /// Advances time by `time`, and checks that the group remains available.
     async fn serves(&self, time: Duration, when: &str) -> Result<(), String> {
         let until = self.control.elapsed() + time;
         let mut writes = Writes::default();
@@ -278,7 +281,7 @@ impl Run {
         Ok(())
     }
 
-    /// Whether writes go on, and nothing has failed.
+    /// Checks that writes are being acknowledged and that no node has failed.
     fn check(&self, writes: &mut Writes, when: &str) -> Result<(), String> {
         let told = &self.shared.lock().told;
         if let Some(failure) = told.failure() {

@@ -1,4 +1,4 @@
-//! What the nodes have said, and whether all is well with them.
+//! The reports of the nodes, and their checks.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,64 +7,65 @@ use serde::{Deserialize, Serialize};
 
 use super::application::Counts;
 
-/// Where nodes count.
+/// The replicated state in which nodes count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Place {
-    /// In a group with a state machine of the application's.
+    /// A group with the application's state machine.
     Group,
-    /// In a map.
+    /// A replicated map.
     Map,
 }
 
 impl Place {
-    /// Both of them.
+    /// All variants.
     pub const ALL: [Self; 2] = [Self::Group, Self::Map];
 }
 
-/// What a node says.
+/// A report from a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Said {
-    /// A number of its own was acknowledged.
+    /// The node's write of this number was acknowledged.
     Acknowledged(Place, u64),
-    /// It has heard another one.
+    /// The node received a heartbeat from this writer.
     Heard(u32),
-    /// It has applied this.
+    /// The node has applied these counts.
     Holds(Place, Counts),
-    /// A command that only the new version knows was executed, or refused for the reason that is given.
+    /// A command that only the new version knows was executed (`None`) or rejected with this error.
     Tried(Option<String>),
-    /// It cannot go on.
+    /// The node has failed with this error.
     Failed(String),
 }
 
-/// What all nodes have said.
+/// The accumulated reports of all nodes.
 #[derive(Clone, Debug, Default)]
 pub struct Told {
-    /// The number after the last one that was acknowledged, for each writer.
+    /// The number that follows the last acknowledged one, for each writer.
     acknowledged: BTreeMap<(Place, u32), u64>,
     holds: BTreeMap<(Place, u32), Counts>,
-    /// Which node has heard which since the last [mark](Self::mark).
+    /// The number of heartbeats per receiver and sender since the last [mark](Self::mark).
     heard: BTreeMap<(u32, u32), u64>,
-    /// What came of the latest new command.
+    /// The result of the latest new command.
     tried: Option<Option<String>>,
     failure: Option<String>,
 }
 
-/// Looks whether writes go on.
+/// Measures pauses in the acknowledgement of writes.
 #[derive(Debug, Default)]
 pub struct Writes {
-    /// How many writes there were at each place when it was looked at last, and since when.
+    /// The last observed write count of each target, and the time at which it was first observed.
     latest: BTreeMap<Place, (u64, Duration)>,
 }
 
 impl Writes {
-    /// For how long no write was acknowledged at some place, where there have been any.
+    /// Returns the longest current pause in acknowledgements among the targets that have had a
+    /// write.
     pub fn pause(&mut self, told: &Told, now: Duration) -> Duration {
         let mut longest = Duration::ZERO;
         for place in Place::ALL {
             let count = told.count(place);
             let (counted, since) = self.latest.entry(place).or_insert((count, now));
             longest = longest.max(now.saturating_sub(*since));
-            // There is no group before the first one.
+            // The group may not exist before the first write.
             if count > *counted || count == 0 {
                 (*counted, *since) = (count, now);
             }
@@ -73,11 +74,11 @@ impl Writes {
     }
 }
 
-/// What was acknowledged at some moment.
+/// A snapshot of the acknowledged counts.
 pub struct Mark(BTreeMap<(Place, u32), u64>);
 
 impl Told {
-    /// Takes note of what a node says.
+    /// Records a report from `node`.
     pub fn note(&mut self, node: u32, said: Said) {
         match said {
             Said::Acknowledged(place, number) => {
@@ -95,13 +96,14 @@ impl Told {
         }
     }
 
-    /// Remembers what is acknowledged now.
+    /// Returns a snapshot of the acknowledged counts, and resets the heartbeat counts.
     pub fn mark(&mut self) -> Mark {
         self.heard.clear();
         Mark(self.acknowledged.clone())
     }
 
-    /// Whether each of so many nodes has counted since a mark, hears every other one, and holds all that was acknowledged then.
+    /// Returns whether each of the `nodes` nodes has written since the mark, has received
+    /// heartbeats from all other nodes, and has all writes that were acknowledged at the mark.
     #[must_use]
     pub fn is_settled(&self, nodes: u32, Mark(before): &Mark) -> bool {
         (0..nodes).all(|node| {
@@ -116,7 +118,7 @@ impl Told {
         })
     }
 
-    /// How many numbers were acknowledged at a place.
+    /// Returns the number of acknowledged writes to a target.
     #[must_use]
     pub fn count(&self, at: Place) -> u64 {
         let counts = self.acknowledged.iter();
@@ -124,12 +126,13 @@ impl Told {
         there.map(|(_, count)| count).sum()
     }
 
-    /// What came of a new command, if one was tried since this was asked last: why it was refused, or nothing where it was executed.
+    /// Takes the result of the latest new command, if there has been one since the last call. The
+    /// inner value is the error, or `None` if the command was executed.
     pub const fn take_tried(&mut self) -> Option<Option<String>> {
         self.tried.take()
     }
 
-    /// Why a node cannot go on.
+    /// Returns the first failure that a node has reported.
     #[must_use]
     pub fn failure(&self) -> Option<&str> {
         self.failure.as_deref()

@@ -1,4 +1,4 @@
-//! What every store promises.
+//! The guarantees that all stores provide.
 
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -16,7 +16,7 @@ use crate::script::{Change, Model, Script};
 fn on_each(check: fn(&mut dyn Storage)) {
     check(&mut InMemoryStorage::new());
     let disk = SimDisk::new(&Streams::new(1));
-    check(&mut open(&disk).expect("the disk is sound"));
+    check(&mut open(&disk).expect("the disk is healthy"));
 }
 
 fn apply(store: &mut dyn Storage, change: &Change) -> Result<(), StorageError> {
@@ -106,7 +106,7 @@ fn a_durable_store_that_was_closed_is_found_as_it_was() {
             model.carry_out(change);
         }
         assert_eq!(store.sync(), Ok(()));
-        // What is not synced is lost.
+        // Unsynced writes are lost.
         let lost = script.change(&model);
         assert_eq!(apply(&mut store, &lost), Ok(()));
         assert_eq!(store.close(), Ok(()));

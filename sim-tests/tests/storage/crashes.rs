@@ -12,18 +12,18 @@ use smalti_sim::rng::Streams;
 use crate::script::{Change, Model, Script};
 use crate::{Contents, contents, open};
 
-/// A store, all that was ever written to it, and how much of that must be there.
+/// A simulated disk, with a model of the writes to its store and of the part that must be durable.
 pub(crate) struct Run {
     pub(crate) disk: SimDisk,
     pub(crate) rng: ChaCha8Rng,
     pub(crate) script: Script,
-    /// What is durable for certain.
+    /// The state that is guaranteed to be durable.
     durable: Model,
-    /// What was written since, in order.
+    /// The changes since the last sync, in order.
     pending: Vec<Change>,
-    /// Durable and pending.
+    /// The durable state with the pending changes applied.
     written: Model,
-    /// Syncs that have taken the journal into the database.
+    /// The number of syncs that checkpointed the journal into the database.
     checkpoints: u32,
 }
 
@@ -48,7 +48,7 @@ impl Run {
         }
     }
 
-    /// Writes and syncs, so many times or until something fails.
+    /// Applies up to `changes` random changes with occasional syncs, and stops at the first error.
     pub(crate) fn work(
         &mut self,
         store: &mut RedbStorage,
@@ -64,13 +64,13 @@ impl Run {
         Ok(())
     }
 
-    /// Makes one change.
+    /// Applies one change.
     pub(crate) fn make(
         &mut self,
         store: &mut RedbStorage,
         change: Change,
     ) -> Result<(), StorageError> {
-        // Noted before it is made: where making it fails, it may have been made.
+        // Record the change first, because it may take effect even if the call fails.
         self.pending.push(change.clone());
         self.written.carry_out(change.clone());
         match change {
@@ -88,20 +88,20 @@ impl Run {
         Ok(())
     }
 
-    /// What is certainly there.
+    /// Returns the contents that are guaranteed to be durable.
     pub(crate) fn durable(&self) -> Contents {
         self.durable.contents()
     }
 
-    /// The store is opened, and must hold what a prefix of the writes leaves, the durable ones among them.
-    /// From then on that is durable.
+    /// Opens the store, and asserts that its contents result from a prefix of the changes that
+    /// includes all durable ones. These contents become the new durable state.
     pub(crate) fn recover(&mut self) -> Result<RedbStorage, StorageError> {
         let mut store = open(&self.disk)?;
         let found = contents(&mut store)?;
         let mut changes = std::mem::take(&mut self.pending).into_iter();
         while self.durable.contents() != found {
             let Some(change) = changes.next() else {
-                panic!("what is found is no prefix of what was written");
+                panic!("the recovered contents are not a prefix of the written changes");
             };
             self.durable.carry_out(change);
         }
@@ -112,11 +112,12 @@ impl Run {
     }
 }
 
-/// What a commit writes as long as the journal has room.
+/// The number of disk writes of a commit while the journal has room: the record and the commit
+/// marker.
 pub(crate) const RECORD_AND_MARK: u64 = 2;
 
-/// Several lives, each with some work, that end in one way or another. Gives how often the journal was taken into the
-/// database.
+/// Runs several boots, each of which writes and then ends in a random way. Returns the number of
+/// checkpoints.
 fn live_and_die(seed: u64) -> u32 {
     let mut run = Run::new(seed);
     for _ in 0..5 {
@@ -136,7 +137,7 @@ fn live_and_die(seed: u64) -> u32 {
             if run.rng.random() {
                 return store.close();
             }
-            // Not closed: the host is gone before its destructor runs.
+            // The host stops before the store's destructor runs.
             if run.rng.random() {
                 run.disk.kill();
             } else {
@@ -145,14 +146,14 @@ fn live_and_die(seed: u64) -> u32 {
             Ok(())
         });
         match lived {
-            // The process ends, and the machine may stay up.
+            // The process exits, with or without a loss of power.
             Ok(()) if run.rng.random() => run.disk.kill(),
             Ok(()) => run.disk.crash(),
             Err(StorageError::Disk { .. }) if dies => run.disk.crash(),
             Err(error) => panic!("seed {seed}: {error}"),
         }
     }
-    run.recover().expect("nothing is wrong with the disk");
+    run.recover().expect("the disk is healthy");
     run.checkpoints
 }
 
@@ -162,7 +163,7 @@ fn what_was_synced_survives_crashes_between_any_two_operations() {
     assert!(checkpoints > 100, "{checkpoints}");
 }
 
-/// A store is made, and the power goes off after each number of operations.
+/// Cuts the power after each possible number of disk operations during the creation of a store.
 #[test]
 fn a_store_that_was_not_made_to_the_end_is_made_anew() {
     let operations = {
@@ -177,7 +178,7 @@ fn a_store_that_was_not_made_to_the_end_is_made_anew() {
         let failed = made.unwrap_err();
         assert!(matches!(failed, StorageError::Disk { .. }), "{failed}");
         disk.crash();
-        let mut store = open(&disk).expect("nothing was in it");
+        let mut store = open(&disk).expect("an incomplete store is recreated");
         assert_eq!(contents(&mut store), Ok(Contents::new()));
     }
 }

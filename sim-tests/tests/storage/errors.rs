@@ -12,7 +12,7 @@ use crate::script::Change;
 
 const GROUP: &str = "a";
 
-/// A store that has failed does nothing more.
+/// Asserts that a failed store rejects all operations.
 fn assert_closed(store: &mut dyn Storage) {
     let group = GroupId::from(GROUP);
     assert_eq!(store.sync(), Err(StorageError::Closed));
@@ -22,22 +22,23 @@ fn assert_closed(store: &mut dyn Storage) {
     assert_eq!(write, Err(StorageError::Closed));
 }
 
-/// Works on a disk with `faults` until something fails; whatever that was, the store is closed, and opened
-/// anew, by the same process or after a crash, it holds what it must.
+/// Writes to a disk with `faults` until an operation fails. The store must then be closed, and must
+/// have all durable writes when it is reopened, with or without a loss of power. Returns the last
+/// error.
 fn fail(seed: u64, faults: &DiskFaults) -> Option<StorageError> {
     let mut run = Run::new(seed);
     let mut failure = None;
     for _ in 0..4 {
         run.disk.set_faults(DiskFaults::default());
         if run.rng.random_ratio(1, 3) {
-            // The power goes off while it recovers, wherever that is.
+            // Cut the power at a random point during recovery.
             let changes = run.rng.random_range(0..60);
             run.disk.lose_power_after(changes);
             let _wherever = open(&run.disk);
             run.disk.crash();
         }
-        let mut store = run.recover().expect("the disk is sound now");
-        run.work(&mut store, 5).expect("the disk is sound still");
+        let mut store = run.recover().expect("the disk is healthy now");
+        run.work(&mut store, 5).expect("the disk is still healthy");
         run.disk.set_faults(faults.clone());
         let changes = run.rng.random_range(1..100);
         if let Err(error) = run.work(&mut store, changes) {
@@ -51,11 +52,11 @@ fn fail(seed: u64, faults: &DiskFaults) -> Option<StorageError> {
         }
     }
     run.disk.set_faults(DiskFaults::default());
-    run.recover().expect("the disk is sound again");
+    run.recover().expect("the disk is healthy again");
     failure
 }
 
-/// More than half of some sixty stores must have failed, and each because of its disk.
+/// Asserts that more than half of about sixty stores have failed, each with a disk error.
 fn most_fail_for_the_disk(failures: impl Iterator<Item = StorageError>) {
     let mut count = 0;
     for failure in failures {
@@ -85,12 +86,12 @@ fn a_store_whose_disk_fails_now_and_then_is_closed_and_loses_nothing_of_before()
 #[test]
 fn a_full_disk_is_called_full_and_loses_nothing_of_before() {
     let mut run = Run::new(1);
-    let mut store = run.recover().expect("it is made");
+    let mut store = run.recover().expect("the store is created");
     run.work(&mut store, 20).expect("there is room");
     let used = run.disk.contents(crate::FILE).map_or(0, |file| file.len());
     run.disk
         .set_faults(DiskFaults::default().with_capacity_bytes(Some(used as u64 + 100_000)));
-    // The file has room for some before it has to grow.
+    // The file has some free space before it must grow.
     let filled = (0..1_000).try_for_each(|number| {
         let position = Position {
             term: Term(1),

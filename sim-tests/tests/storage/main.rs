@@ -1,5 +1,5 @@
-//! The stores of consensus groups: what both promise, and what the durable one keeps on a disk that loses,
-//! tears, fails, fills up and rots.
+//! Tests of the Raft stores: their common guarantees, and the behaviour of the durable store on a
+//! disk that loses or tears writes, fails, fills up or corrupts data.
 
 mod conformance;
 mod crashes;
@@ -17,24 +17,24 @@ use smalti_sim::disk::SimDisk;
 
 /// The file of the store.
 const FILE: &str = "node.store";
-/// Where in it the journal begins, behind the store's own pages.
+/// The file offset of the journal, which follows the store's header pages.
 const JOURNAL_AT: usize = 12_288;
-/// Where in it the database begins, behind the journal.
+/// The file offset of the database, which follows the journal.
 const DATABASE_AT: usize = JOURNAL_AT + 262_144;
 
-/// What is stored, by group.
+/// The stored state of each group.
 type Contents = BTreeMap<GroupId, Recovered>;
 
 fn key() -> SecretKey {
     SecretKey::from("the node")
 }
 
-/// Opens the store of the present life of the host.
+/// Opens the store for the current boot of the host.
 fn open(disk: &SimDisk) -> Result<RedbStorage, StorageError> {
     RedbStorage::open(disk.mount(), None, key)
 }
 
-/// All that a store holds.
+/// Returns the complete contents of a store.
 fn contents(store: &mut RedbStorage) -> Result<Contents, StorageError> {
     let groups: Vec<GroupId> = store.groups().copied().collect();
     let mut contents = Contents::new();
@@ -46,7 +46,7 @@ fn contents(store: &mut RedbStorage) -> Result<Contents, StorageError> {
     Ok(contents)
 }
 
-/// Opens the store and reads all of it.
+/// Opens the store and returns its complete contents.
 fn read(disk: &SimDisk) -> Result<Contents, StorageError> {
     contents(&mut open(disk)?)
 }
@@ -84,7 +84,7 @@ fn what_is_no_store_is_left_alone() {
         disk.put(FILE, bytes.to_vec());
         let refused = open(&disk).map(drop);
         let is_refused = match name {
-            // It may as well be a store that was cut off.
+            // An empty file could be a truncated store.
             "nothing" => matches!(refused, Err(StorageError::Damaged { .. })),
             _ => matches!(refused, Err(StorageError::Foreign { .. })),
         };

@@ -1,4 +1,4 @@
-//! Bits that change on the disk: found, or without effect.
+//! Disk corruption must either be detected or have no effect.
 
 use rand::RngExt;
 use smalti_consensus::StorageError;
@@ -6,7 +6,7 @@ use smalti_consensus::StorageError;
 use crate::crashes::Run;
 use crate::{Contents, DATABASE_AT, FILE, JOURNAL_AT, read};
 
-/// How the life before the damage ended.
+/// The way in which the store was shut down before the corruption.
 #[derive(Clone, Copy, Debug)]
 enum End {
     Closed,
@@ -14,36 +14,37 @@ enum End {
     Crashed,
 }
 
-/// A store with something in it, of which all is synced, and what it held one sync before.
+/// Returns a fully synced store with random contents, and its contents at the previous sync.
 fn filled(seed: u64, end: End) -> (Run, Contents) {
     let mut run = Run::new(seed);
-    let mut store = run.recover().expect("the disk is sound");
+    let mut store = run.recover().expect("the disk is healthy");
     let mut before = run.durable();
     for _ in 0..run.rng.random_range(1..12) {
         let changes = run.rng.random_range(1..10);
-        run.work(&mut store, changes).expect("the disk is sound");
+        run.work(&mut store, changes).expect("the disk is healthy");
         before = run.durable();
-        run.work(&mut store, 1).expect("the disk is sound");
-        run.sync(&mut store).expect("the disk is sound");
+        run.work(&mut store, 1).expect("the disk is healthy");
+        run.sync(&mut store).expect("the disk is healthy");
     }
     match end {
-        End::Closed => store.close().expect("the disk is sound"),
+        End::Closed => store.close().expect("the disk is healthy"),
         End::Killed => run.disk.kill(),
         End::Crashed => run.disk.crash(),
     }
     (run, before)
 }
 
-/// Whether it was found out. A store that was refused is as it was, byte for byte.
+/// Returns whether the corruption is detected. Asserts that a rejected file is not modified, and
+/// that an accepted file has one of the `allowed` contents.
 fn is_found_out(run: &Run, allowed: &[Contents]) -> bool {
     let damaged = run.disk.contents(FILE);
     match read(&run.disk) {
         Ok(found) => {
-            assert!(allowed.contains(&found), "it is not what was written");
+            assert!(allowed.contains(&found), "the contents differ from what was written");
             false
         }
         Err(StorageError::Damaged { .. } | StorageError::Foreign { .. }) => {
-            assert_eq!(run.disk.contents(FILE), damaged, "it was changed");
+            assert_eq!(run.disk.contents(FILE), damaged, "the rejected file was modified");
             true
         }
         Err(error) => panic!("{error}"),
@@ -58,7 +59,8 @@ fn rotten_bits_are_found_out_or_change_nothing() {
         let (mut run, before) = filled(seed, end);
         let allowed = match end {
             End::Closed | End::Killed => vec![run.durable()],
-            // The mark of the last commit may have been lost with the power; no other may be missing.
+            // A power loss can lose the commit marker of the last commit, but no earlier commit may
+            // be missing.
             End::Crashed => vec![run.durable(), before],
         };
         let count = 1 << run.rng.random_range(0..12);
@@ -68,13 +70,13 @@ fn rotten_bits_are_found_out_or_change_nothing() {
     assert!((50..150).contains(&found_out), "{found_out}");
 }
 
-/// Each byte of what decides where recovery begins: our header and marks, the first record of the journal, and
-/// redb's header.
+/// Corrupts each byte that determines where recovery starts: the store's header and commit markers,
+/// the first journal record, and redb's header.
 #[test]
 fn each_byte_of_the_headers_may_rot() {
     for end in [End::Closed, End::Killed] {
         let (run, _) = filled(4, end);
-        let sound = run.disk.contents(FILE).expect("it is there");
+        let sound = run.disk.contents(FILE).expect("the file exists");
         let headers = [
             0..28,
             4_096..4_113,
@@ -92,20 +94,20 @@ fn each_byte_of_the_headers_may_rot() {
     }
 }
 
-/// What a store that was not closed has in its journal alone.
+/// Corrupts data that is only in the journal, because the store was not closed.
 #[test]
 fn a_rotten_record_of_the_journal_is_found_out() {
     let mut run = Run::new(7);
-    let mut store = run.recover().expect("the disk is sound");
+    let mut store = run.recover().expect("the disk is healthy");
     for _ in 0..4 {
-        run.work(&mut store, 2).expect("the disk is sound");
-        run.sync(&mut store).expect("the disk is sound");
+        run.work(&mut store, 2).expect("the disk is healthy");
+        run.sync(&mut store).expect("the disk is healthy");
     }
     run.disk.kill();
-    let sound = run.disk.contents(FILE).expect("it is there");
+    let sound = run.disk.contents(FILE).expect("the file exists");
     let journal = &sound[JOURNAL_AT..DATABASE_AT];
     let last = journal.iter().rposition(|byte| *byte != 0);
-    let taken = last.expect("something is written there");
+    let taken = last.expect("the journal is not empty");
     assert!(taken > 1_000, "{taken}");
     for _ in 0..200 {
         let offset = JOURNAL_AT + run.rng.random_range(0..=taken);
@@ -119,7 +121,7 @@ fn a_rotten_record_of_the_journal_is_found_out() {
 #[test]
 fn a_store_that_was_cut_off_or_overwritten_is_found_out() {
     let (mut run, _) = filled(5, End::Closed);
-    let sound = run.disk.contents(FILE).expect("it is there");
+    let sound = run.disk.contents(FILE).expect("the file exists");
     let cuts = [
         0,
         1,
@@ -134,7 +136,7 @@ fn a_store_that_was_cut_off_or_overwritten_is_found_out() {
     ];
     for len in cuts {
         run.disk.put(FILE, sound[..len].to_vec());
-        assert!(is_found_out(&run, &[]), "cut to {len}");
+        assert!(is_found_out(&run, &[]), "truncated to {len}");
     }
     for _ in 0..60 {
         let mut overwritten = sound.clone();
@@ -149,12 +151,12 @@ fn a_store_that_was_cut_off_or_overwritten_is_found_out() {
 #[test]
 fn an_older_copy_of_a_part_is_found_out() {
     let (mut run, _) = filled(6, End::Closed);
-    let old = run.disk.contents(FILE).expect("it is there");
-    let mut store = run.recover().expect("it is sound");
-    run.work(&mut store, 60).expect("the disk is sound");
-    run.sync(&mut store).expect("the disk is sound");
-    store.close().expect("the disk is sound");
-    let new = run.disk.contents(FILE).expect("it is there");
+    let old = run.disk.contents(FILE).expect("the file exists");
+    let mut store = run.recover().expect("the store is intact");
+    run.work(&mut store, 60).expect("the disk is healthy");
+    run.sync(&mut store).expect("the disk is healthy");
+    store.close().expect("the disk is healthy");
+    let new = run.disk.contents(FILE).expect("the file exists");
     let mut found_out = 0;
     for page in 3..old.len().min(new.len()) / 4_096 {
         let range = page * 4_096..(page + 1) * 4_096;

@@ -1,4 +1,4 @@
-//! Random writes that a member could make, and what they leave.
+//! Generates random writes that a Raft member could perform, and models their effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ pub(crate) enum Change {
     Forget(GroupId),
 }
 
-/// What a store holds for several groups.
+/// The expected contents of a store with several groups.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Model(BTreeMap<GroupId, StoreImage>);
 
@@ -37,7 +37,7 @@ impl Model {
         }
     }
 
-    /// The store is opened anew.
+    /// Models reopening the store, which discards staged chunks.
     pub(crate) fn open_anew(&mut self) {
         self.0.values_mut().for_each(StoreImage::forget_staged);
     }
@@ -48,11 +48,11 @@ impl Model {
     }
 }
 
-/// Makes changes that fit what the model holds.
+/// Generates changes that are valid for the model's contents.
 pub(crate) struct Script {
     rng: ChaCha8Rng,
     groups: Vec<GroupId>,
-    /// Chunks to come of the snapshot that is being staged, by group.
+    /// The remaining chunks of the snapshot that is being staged, by group.
     staging: BTreeMap<GroupId, (Manifest, Vec<StagedChunk>)>,
 }
 
@@ -66,12 +66,12 @@ impl Script {
         }
     }
 
-    /// The store is opened anew.
+    /// Abandons the staged snapshots, because the store is reopened.
     pub(crate) fn open_anew(&mut self) {
         self.staging.clear();
     }
 
-    /// A change that fits `model`, which holds all changes so far.
+    /// Returns a change that is valid for `model`, which must include all previous changes.
     pub(crate) fn change(&mut self, model: &Model) -> Change {
         let group = self.groups[self.rng.random_range(0..self.groups.len())];
         let image = model.0.get(&group).cloned().unwrap_or_default();
@@ -107,7 +107,7 @@ impl Script {
         if self.rng.random_ratio(2, 3) {
             let low = snapshot.next();
             let first = match log {
-                // Mostly at the end, sometimes in place of some.
+                // Usually append, but sometimes overwrite a suffix.
                 Some((first, last)) if self.rng.random_ratio(1, 4) => {
                     let from = low.max(first).0;
                     Index(self.rng.random_range(from..=last.0 + 1))
@@ -122,7 +122,7 @@ impl Script {
         write
     }
 
-    /// Stages a chunk; with the last, the snapshot is in place.
+    /// Stages a chunk, and installs the snapshot with the last chunk.
     fn stage(
         &mut self,
         group: GroupId,
@@ -156,7 +156,7 @@ impl Script {
         self.staging.remove(&group);
     }
 
-    /// A snapshot at `index`, and its chunks in any order.
+    /// Returns the manifest of a snapshot at `index`, and its chunks in forward or reverse order.
     fn plan(&mut self, index: u64) -> (Manifest, Vec<StagedChunk>) {
         let position = Position {
             term: Term(self.rng.random_range(1..9)),
@@ -198,7 +198,7 @@ impl Script {
             _ => {
                 let mut commands = CommandsBuilder::default();
                 for _ in 0..self.rng.random_range(1..5) {
-                    // Some are long, so that the journal is full now and then.
+                    // Some commands are large, so that the journal occasionally fills up.
                     if self.rng.random_ratio(1, 12) {
                         let len = self.rng.random_range(0..60_000);
                         commands.push(&vec![self.rng.random(); len]);
@@ -269,7 +269,7 @@ impl Script {
         }
     }
 
-    /// Mostly a few bytes, sometimes many.
+    /// Returns random bytes, usually few and occasionally up to `len_max`.
     fn bytes(&mut self, len_max: usize) -> Bytes {
         let len_max = if self.rng.random_ratio(1, 8) {
             len_max

@@ -1,10 +1,11 @@
-//! BLAKE3 of inputs up to one chunk, at compile time.
+//! Compile-time BLAKE3 for inputs of at most one chunk.
 //!
-//! The `blake3` crate is not `const`. Names that are written in the source fit one chunk (1,024 bytes),
-//! so the tree above chunks is left out here. The algorithm follows the BLAKE3 paper (O'Connor, Aumasson,
-//! Neves, Wilcox-O'Hearn, 2020), sections 2.1 to 2.3; the tests hold it against the crate.
+//! The `blake3` crate is not `const`. Names in source code fit into one chunk (1,024 bytes), so
+//! this module omits the tree of chunks. The algorithm follows the BLAKE3 paper (O'Connor,
+//! Aumasson, Neves, Wilcox-O'Hearn, 2020), sections 2.1 to 2.3. The tests compare it with the
+//! crate.
 
-/// The longest input, in bytes.
+/// The maximum input length in bytes.
 pub(super) const INPUT_LEN_MAX: usize = 1_024;
 
 const BLOCK_LEN: usize = 64;
@@ -23,7 +24,7 @@ const IV: [u32; 8] = [
 ];
 const PERMUTATION: [usize; 16] = [2, 6, 3, 10, 7, 0, 4, 13, 1, 11, 12, 5, 9, 14, 15, 8];
 
-/// The digest of the first `len` bytes of `input`.
+/// Returns the digest of the first `len` bytes of `input`.
 pub(super) const fn hash_chunk(input: &[u8; INPUT_LEN_MAX], len: usize) -> [u8; 32] {
     assert!(len <= INPUT_LEN_MAX);
     let mut chaining = IV;
@@ -72,7 +73,7 @@ const fn compress(chaining: &[u32; 8], block: &[u32; 16], block_len: u32, flags:
         v[i] = chaining[i];
         i += 1;
     }
-    // The chunk counter (words 12 and 13) is zero: there is one chunk.
+    // The chunk counter (words 12 and 13) is zero, because there is only one chunk.
     v[8] = IV[0];
     v[9] = IV[1];
     v[10] = IV[2];

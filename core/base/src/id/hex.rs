@@ -1,15 +1,16 @@
-//! Hexadecimal text of 32-byte values.
+//! Hexadecimal encoding of 32-byte values.
 
-/// The text is not 64 hexadecimal digits.
+/// The error returned if an id, digest or key is parsed from a string that is not 64 hexadecimal
+/// digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a {what} is written as 64 hexadecimal digits; this text has {chars} characters{}",
-    if *chars == 64 { ", and not all of them are such digits" } else { "" })]
+#[error("invalid {what}: expected 64 hexadecimal digits, found {chars} characters{}",
+    if *chars == 64 { ", some of which are not hexadecimal" } else { "" })]
 pub struct ParseIdError {
     pub(crate) what: &'static str,
     pub(crate) chars: usize,
 }
 
-/// The 32 bytes that 64 hex digits stand for; `None` for any other text.
+/// Decodes 64 hexadecimal digits. Returns `None` for any other input.
 pub const fn decode(text: &[u8]) -> Option<[u8; 32]> {
     if text.len() != 64 {
         return None;
@@ -35,7 +36,7 @@ const fn digit(c: u8) -> Option<u8> {
     }
 }
 
-/// The text of `bytes`, lower case.
+/// Encodes `bytes` as lowercase hexadecimal digits.
 pub fn encode(bytes: &[u8]) -> String {
     use std::fmt::Write;
     bytes
@@ -57,13 +58,13 @@ impl ParseIdError {
     }
 }
 
-/// `Display`, `Debug`, `FromStr`, `short()` and serde of a type with `as_bytes` and `from_bytes`: hex in
-/// text formats, raw bytes in binary ones.
+/// Implements `Display`, `Debug`, `FromStr`, `short()` and serde for a type that has `as_bytes` and
+/// `from_bytes`. Text formats use hexadecimal digits, and binary formats use raw bytes.
 #[macro_export]
 macro_rules! text_and_serde {
     (impl [$($generic:ident)?] for $type:ty, $what:literal $(, $(#[$doc:meta])* label = $label:path)?) => {
         impl $(<$generic>)? $type {
-            /// The first ten hex digits: enough to tell apart by eye, not to identify.
+            /// Returns the first ten hexadecimal digits, for display. The result is not unique.
             $($(#[$doc])*)?
             #[must_use]
             pub fn short(&self) -> String {

@@ -1,23 +1,23 @@
-//! Runs of a node.
+//! Identifiers that distinguish the runs of a node.
 
 use std::fmt;
 
 use rand::Rng;
 use serde::{Deserialize, Serialize};
 
-/// One run of a node: 16 random bytes drawn when it starts.
+/// The identifier of one run of a node: 16 random bytes that are generated at startup.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Incarnation([u8; 16]);
 
 impl Incarnation {
-    /// The incarnation with these bytes.
+    /// Creates an incarnation from its bytes.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 16]) -> Self {
         Self(bytes)
     }
 
-    /// A fresh incarnation.
+    /// Generates a random incarnation.
     #[must_use]
     pub fn from_rng(rng: &mut impl Rng) -> Self {
         let mut bytes = [0; 16];
@@ -25,7 +25,7 @@ impl Incarnation {
         Self(bytes)
     }
 
-    /// Its bytes.
+    /// Returns the bytes of the incarnation.
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 16] {
         &self.0

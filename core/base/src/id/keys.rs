@@ -11,9 +11,19 @@ use zeroize::ZeroizeOnDrop;
 use super::remembered::{is_remembered, remember};
 use super::{Digest, hex};
 
-/// Names a node: its Ed25519 public key, which it proves to hold in every TLS handshake.
+/// The identity of a node, which is its Ed25519 public key.
 ///
-/// Written as 64 hexadecimal digits.
+/// A node proves in every TLS handshake that it holds the matching [`SecretKey`]. The string form
+/// of a peer id is 64 hexadecimal digits.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub use smalti_base::id::*; }
+/// use smalti::{PeerId, SecretKey};
+///
+/// let peer = SecretKey::from("only for tests").peer_id();
+/// assert_eq!(peer.to_string().parse::<PeerId>().unwrap(), peer);
+/// ```
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct PeerId([u8; 32]);
 
@@ -32,28 +42,31 @@ impl PartialOrd for PeerId {
 }
 
 impl PeerId {
-    /// The peer with this public key. Whether the bytes are a key shows when something is verified.
+    /// Creates a peer id from a public key. The bytes are not validated until a signature is
+    /// verified.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
-    /// The bytes of the public key.
+    /// Returns the bytes of the public key.
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
 
-    /// Checks that this peer has signed `message`.
+    /// Verifies that this peer has signed `message`.
     ///
     /// # Errors
-    /// [`InvalidSignature`] where it has not, and where the peer id is not a public key.
+    /// Returns [`InvalidSignature`] if the signature does not match, or if the peer id is not a
+    /// valid public key.
     pub fn verify(&self, message: &[u8], signature: &Signature) -> Result<(), InvalidSignature> {
         if is_remembered(self, message, signature) {
             return Ok(());
         }
         let key = VerifyingKey::from_bytes(&self.0).map_err(|_| InvalidSignature)?;
-        // Strict: a signature that only some implementations accept would split the network.
+        // Verify strictly. A signature that only some implementations accept would split the
+        // network.
         let checked = ed25519_dalek::Signature::from_bytes(&signature.to_bytes());
         key.verify_strict(message, &checked)
             .map_err(|_| InvalidSignature)?;
@@ -71,9 +84,9 @@ crate::text_and_serde!(
     label = super::node_names::label
 );
 
-/// The signature is not that of the peer over the message.
+/// The error returned if a signature does not match the peer and the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the signature does not belong to this peer and message")]
+#[error("the signature does not match the peer and the message")]
 pub struct InvalidSignature;
 
 /// An Ed25519 signature.
@@ -81,7 +94,7 @@ pub struct InvalidSignature;
 pub struct Signature([u8; 32], [u8; 32]);
 
 impl Signature {
-    /// The signature with these bytes (RFC 8032, section 5.1.6).
+    /// Creates a signature from its bytes (RFC 8032, section 5.1.6).
     #[must_use]
     pub fn from_bytes(bytes: &[u8; 64]) -> Self {
         let (mut r, mut s) = ([0; 32], [0; 32]);
@@ -90,7 +103,7 @@ impl Signature {
         Self(r, s)
     }
 
-    /// The bytes of the signature.
+    /// Returns the bytes of the signature.
     #[must_use]
     pub fn to_bytes(self) -> [u8; 64] {
         let mut bytes = [0; 64];
@@ -106,24 +119,36 @@ impl fmt::Debug for Signature {
     }
 }
 
-/// A node's secret key. Erased from memory when dropped, and never shown by `Debug`.
+/// The Ed25519 secret key of a node.
 ///
-/// From a string: 64 hex digits are the key itself, anything else is hashed to one. Anybody who can guess the
-/// string can be the node.
+/// The key is zeroized when it is dropped, and `Debug` does not print it.
+///
+/// `From<&str>` decodes a string of 64 hexadecimal digits as the key itself, and hashes any other
+/// string to derive a key. An attacker who guesses the string can impersonate the node.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub use smalti_base::id::*; }
+/// use smalti::SecretKey;
+///
+/// let key = SecretKey::from("only for tests");
+/// let signature = key.sign(b"hello");
+/// assert!(key.peer_id().verify(b"hello", &signature).is_ok());
+/// ```
 #[derive(Clone, ZeroizeOnDrop)]
 pub struct SecretKey(
-    // With the public half beside it: deriving that anew would double the cost of every signature.
+    // Includes the public key. Deriving it again would double the cost of every signature.
     SigningKey,
 );
 
 impl SecretKey {
-    /// The key with these bytes (an RFC 8032 seed).
+    /// Creates a key from its bytes (an RFC 8032 seed).
     #[must_use]
     pub fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(SigningKey::from_bytes(&bytes))
     }
 
-    /// A key drawn from `rng`, which must be seeded by a secret.
+    /// Generates a random key. `rng` must be cryptographically secure and have a secret seed.
     #[must_use]
     pub fn from_rng(rng: &mut impl Rng) -> Self {
         let mut bytes = [0; 32];
@@ -131,13 +156,13 @@ impl SecretKey {
         Self::from_bytes(bytes)
     }
 
-    /// The bytes of the key. They are the node's identity: keep them secret.
+    /// Returns the bytes of the key. Keep them secret, because they allow impersonating the node.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8; 32] {
         self.0.as_bytes()
     }
 
-    /// The public half, which names the node.
+    /// Returns the public key, which identifies the node.
     #[must_use]
     pub fn peer_id(&self) -> PeerId {
         PeerId(self.0.verifying_key().to_bytes())

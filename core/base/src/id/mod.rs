@@ -1,8 +1,9 @@
-//! Names: digests, the identifiers made of them, and node identities.
+//! Digests, typed identifiers and node identities.
 //!
-//! An [`Id`] is 32 bytes, made from a string at compile time ([`unique_id!`](crate::unique_id)) or at run
-//! time, or derived from another. Its kind (network, stream, group, store, tag) is part of its type and of
-//! the hash, so ids of two kinds never mix. A node is named by its public key, [`PeerId`].
+//! An [`Id`] is 32 bytes. It is hashed from a string at compile time
+//! ([`unique_id!`](crate::unique_id)) or at run time, or derived from another id. Its kind
+//! (network, stream, group, store, tag) is part of both its type and the hash, so ids of different
+//! kinds cannot be confused. A node is identified by its public key, the [`PeerId`].
 
 mod const_blake3;
 #[doc(hidden)]
@@ -27,7 +28,8 @@ use rand::Rng;
 pub(crate) use remembered::derive_once;
 pub use remembered::remember_signatures;
 
-/// The order of two ids, which is that of their bytes. Ids are the keys of most maps, and two numbers compare faster than `memcmp` is called.
+/// Compares two ids bytewise. Ids are the keys of most maps, and two integer comparisons are faster
+/// than a call to `memcmp`.
 #[inline]
 fn compare(one: &[u8; 32], other: &[u8; 32]) -> Ordering {
     let half = |bytes: &[u8; 32], half: usize| u128::from_be_bytes(bytes.as_chunks().0[half]);
@@ -35,15 +37,24 @@ fn compare(one: &[u8; 32], other: &[u8; 32]) -> Ordering {
     first.then_with(|| half(one, 1).cmp(&half(other, 1)))
 }
 
-/// A BLAKE3 digest: what equal contents have in common.
+/// A BLAKE3 digest.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub use smalti_base::id::*; }
+/// use smalti::Digest;
+///
+/// let digest = Digest::of("invoice", &[b"ab", b"c"]);
+/// assert_ne!(digest, Digest::of("invoice", &[b"a", b"bc"]));
+/// ```
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Digest([u8; 32]);
 
 impl Digest {
-    /// The digest of `parts` under `domain`.
+    /// Hashes `parts`, using `domain` for domain separation.
     ///
-    /// Domain and parts are hashed with their lengths, so that no two different calls hash the same
-    /// bytes.
+    /// The domain and each part are prefixed with their lengths, so different arguments never
+    /// produce the same hash input.
     #[must_use]
     pub fn of(domain: &str, parts: &[&[u8]]) -> Self {
         let mut hasher = blake3::Hasher::new();
@@ -54,13 +65,13 @@ impl Digest {
         Self(*hasher.finalize().as_bytes())
     }
 
-    /// The digest with these bytes.
+    /// Creates a digest from its bytes.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
-    /// The bytes of the digest.
+    /// Returns the bytes of the digest.
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
@@ -69,15 +80,31 @@ impl Digest {
 
 crate::text_and_serde!(impl [] for Digest, "digest");
 
-/// What an [`Id`] names. Sealed: the kinds are [`kind`]'s.
+/// The kind of object that an [`Id`] identifies.
+///
+/// This trait is sealed. The [`kind`] module contains all implementations.
 pub trait Kind: kind::Sealed + 'static {
-    /// Goes into the hash, so that ids of two kinds differ even where their names are equal.
+    /// The domain separator, which makes ids of different kinds differ even if their names are
+    /// equal.
     const DOMAIN: &'static str;
 }
 
-/// The kinds of [`Id`].
+/// Marker types for the kinds of [`Id`].
+///
+/// The kind is part of an id's type and of its hash. Ids of different kinds therefore cannot be
+/// mixed up, and equal names do not collide. Applications normally use aliases such as
+/// [`StreamId`].
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub mod primitives { pub use smalti_base::id::*; } }
+/// use smalti::primitives::{Id, StreamId, kind};
+///
+/// let orders: StreamId = Id::<kind::Stream>::from("orders");
+/// assert_ne!(orders.as_bytes(), Id::<kind::Store>::from("orders").as_bytes());
+/// ```
 pub mod kind {
-    /// Keeps the set of kinds closed.
+    /// Prevents other crates from defining kinds.
     pub trait Sealed {}
 
     macro_rules! kinds {
@@ -93,31 +120,32 @@ pub mod kind {
     }
 
     kinds! {
-        /// Names a network.
+        /// The kind of a [`NetworkId`](super::NetworkId).
         Network = "network";
-        /// Names a stream.
+        /// The kind of a [`StreamId`](super::StreamId).
         Stream = "stream";
-        /// Names a group.
+        /// The kind of a [`GroupId`](super::GroupId).
         Group = "group";
-        /// Names a replicated collection.
+        /// The kind of a [`StoreId`](super::StoreId).
         Store = "store";
-        /// Names a function.
+        /// The kind of a [`FunctionId`](super::FunctionId).
         Function = "function";
-        /// Names a property that a node declares of itself.
+        /// The kind of a [`Tag`](super::Tag).
         Tag = "tag";
-        /// Names anything else.
+        /// The kind of a [`UniqueId`](super::UniqueId).
         Unique = "unique";
     }
 }
 
-/// An identifier of kind `K`: 32 bytes, usually the digest of a name.
+/// A 32-byte identifier of kind `K`, usually the hash of a name.
 ///
-/// In text formats it is 64 hex digits, in binary ones 32 raw bytes. From a string ([`From<&str>`]):
-/// exactly 64 hex digits are decoded, anything else is hashed.
+/// Text formats encode an id as 64 hexadecimal digits, and binary formats as 32 raw bytes.
+/// [`From<&str>`] decodes a string of exactly 64 hexadecimal digits, and hashes any other string.
 ///
+/// # Examples
 /// ```
-/// use smalti_base::id::{NetworkId, StreamId};
-/// use smalti_base::unique_id;
+/// # mod smalti { pub use smalti_base::{id::*, unique_id}; }
+/// use smalti::{NetworkId, StreamId, unique_id};
 ///
 /// const ORDERS: StreamId = unique_id!("orders");
 /// assert_eq!(ORDERS, StreamId::from("orders"));
@@ -126,32 +154,32 @@ pub mod kind {
 /// ```
 pub struct Id<K> {
     bytes: [u8; 32],
-    /// The name that it was made of; empty where that is not known. Ids with the same bytes are equal all the same.
+    /// The name from which the id was hashed, or empty if it is unknown. Comparisons ignore it.
     name: &'static str,
     kind: PhantomData<fn() -> K>,
 }
 
-/// Names a network: nodes of different networks refuse each other.
+/// The identifier of a network. Nodes of different networks reject each other's connections.
 pub type NetworkId = Id<kind::Network>;
-/// Names a stream: producers and consumers of one stream find each other.
+/// The identifier of a stream, which matches producers with consumers.
 pub type StreamId = Id<kind::Stream>;
-/// Names a consensus group.
+/// The identifier of a Raft group.
 pub type GroupId = Id<kind::Group>;
-/// Names a replicated collection.
+/// The identifier of a replicated collection.
 pub type StoreId = Id<kind::Store>;
-/// Names a function: callers and handlers find each other.
+/// The identifier of a function, which matches callers with handlers.
 pub type FunctionId = Id<kind::Function>;
-/// Names a property that a node declares of itself.
+/// A label that a node announces about itself.
 pub type Tag = Id<kind::Tag>;
-/// Names anything else.
+/// A general-purpose identifier.
 pub type UniqueId = Id<kind::Unique>;
 
 impl<K: Kind> Id<K> {
-    /// The id of `name`, at compile time or at run time.
+    /// Returns the id for `name`. This function can run at compile time.
     ///
     /// # Panics
-    /// If `name` is longer than 960 bytes; in a constant this is a compile error. `From<&str>` takes names
-    /// of any length and agrees with this function on those that it takes.
+    /// Panics if `name` is too long, which is a compile error in a constant. Names of up to 960
+    /// bytes are always accepted. `From<&str>` accepts names of any length and returns the same id.
     #[must_use]
     pub const fn named(name: &str) -> Self {
         let name = name.as_bytes();
@@ -165,10 +193,11 @@ impl<K: Kind> Id<K> {
         Self::from_bytes(const_blake3::hash_chunk(&input, len))
     }
 
-    /// The same as [`named`](Self::named), and the id knows its [name](Self::name).
+    /// Returns the id for `name` like [`named`](Self::named), and retains the [name](Self::name)
+    /// for display.
     ///
     /// # Panics
-    /// As [`named`](Self::named).
+    /// Panics if `name` is too long. See [`named`](Self::named).
     #[must_use]
     pub const fn of_literal(name: &'static str) -> Self {
         let mut id = Self::named(name);
@@ -178,7 +207,17 @@ impl<K: Kind> Id<K> {
         id
     }
 
-    /// The id that belongs to `part` within this one, for example a shard of a store.
+    /// Derives a child id from this id and `part`, for example for a shard of a collection.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub use smalti_base::id::*; }
+    /// use smalti::StoreId;
+    ///
+    /// let prices = StoreId::from("prices");
+    /// assert_eq!(prices.derive("eu"), prices.derive("eu"));
+    /// assert_ne!(prices.derive("eu"), prices.derive("us"));
+    /// ```
     #[must_use]
     pub fn derive(&self, part: impl AsRef<[u8]>) -> Self {
         Self::from_bytes(
@@ -190,7 +229,7 @@ impl<K: Kind> Id<K> {
         )
     }
 
-    /// An id that nothing else has, drawn from `rng`.
+    /// Generates a random id.
     #[must_use]
     pub fn from_rng(rng: &mut impl Rng) -> Self {
         let mut bytes = [0; 32];
@@ -199,7 +238,7 @@ impl<K: Kind> Id<K> {
     }
 }
 
-/// Appends `part` with its length, as [`Digest::of`] hashes it.
+/// Appends `part` with a length prefix, in the format of [`Digest::of`].
 const fn append(
     input: &mut [u8; const_blake3::INPUT_LEN_MAX],
     mut len: usize,
@@ -226,7 +265,7 @@ const fn append(
 }
 
 impl<K> Id<K> {
-    /// The id with these bytes.
+    /// Creates an id from its bytes.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self {
@@ -236,14 +275,17 @@ impl<K> Id<K> {
         }
     }
 
-    /// The bytes of the id.
+    /// Returns the bytes of the id.
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.bytes
     }
 
-    /// The name that this id was made of. `None` where it has come from elsewhere, such as from another node, and where the name is longer than 100
-    /// bytes.
+    /// Returns the name from which this id was hashed, if it is known.
+    ///
+    /// Returns `None` if the id was not created from a name, for example because another node sent
+    /// it. A name that is converted at run time is retained only if it has at most 100 bytes and is
+    /// among the first 4,096 such names in the process.
     #[must_use]
     pub const fn name(&self) -> Option<&'static str> {
         if self.name.is_empty() {
@@ -253,7 +295,8 @@ impl<K> Id<K> {
         }
     }
 
-    /// The [name](Self::name) for people, or the first ten hex digits where it is not known.
+    /// Returns the [name](Self::name) for display, or the first ten hexadecimal digits if the name
+    /// is unknown.
     #[must_use]
     pub fn label(&self) -> String {
         self.name().map_or_else(|| self.short(), str::to_owned)
@@ -346,11 +389,13 @@ impl<K> ConstId<Id<K>> {
     }
 }
 
-/// The [`Id`] of a name, computed at compile time; its kind follows from where it is used.
+/// Computes the [`Id`] of a name at compile time. The kind of the id is inferred from the context.
 ///
+/// # Examples
 /// ```
-/// use smalti_base::id::StoreId;
-/// use smalti_base::unique_id;
+/// # mod smalti { pub use smalti_base::{id::*, unique_id}; }
+/// use smalti::{StoreId, unique_id};
+///
 /// const PRICES: StoreId = unique_id!("prices");
 /// ```
 #[macro_export]
@@ -360,7 +405,16 @@ macro_rules! unique_id {
     };
 }
 
-/// The [`Tag`](crate::id::Tag) of a name, computed at compile time.
+/// Computes the [`Tag`](crate::id::Tag) of a name at compile time.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub use smalti_base::{id::*, tag}; }
+/// use smalti::{Tag, tag};
+///
+/// const GATEWAY: Tag = tag!("gateway");
+/// assert_eq!(GATEWAY, Tag::from("gateway"));
+/// ```
 #[macro_export]
 macro_rules! tag {
     ($name:expr) => {

@@ -1,19 +1,19 @@
-//! The names that applications have made ids of, so that people are shown these and not digests.
+//! Interns the names of ids, so that logs and errors can show names instead of digests.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 
 use crate::sync::IgnorePoison;
 
-/// Names that are kept for as long as the process runs. Ids of further ones are shown by their digests.
+/// The maximum number of interned names, which are never freed. Further ids are shown as digests.
 const NAMES_MAX: usize = 4_096;
 
-/// A longer name is not kept.
+/// The maximum length of an interned name in bytes.
 const NAME_LEN_MAX: usize = 100;
 
 static NAMES: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
 
-/// The name, for good; empty where it is not kept.
+/// Interns `name` for the lifetime of the process. Returns an empty string if a limit is exceeded.
 pub(super) fn keep(name: &str) -> &'static str {
     if name.len() > NAME_LEN_MAX {
         return "";

@@ -1,8 +1,8 @@
-//! Node names, and the process-wide table from which [`PeerId::short`] takes them.
+//! Node names, and the process-wide table in which [`PeerId::short`] looks them up.
 //!
 //! The table is global because `Display` and `Debug` implementations have no access to a node.
-//! Names affect only text for people. The simulator records no names, so that the output of a run
-//! does not depend on other runs in the same process.
+//! Names affect only human-readable output. The simulator records no names, so that the output of a
+//! run does not depend on other runs in the same process.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -14,7 +14,8 @@ use crate::time::WallTime;
 /// The maximum length of a node name in bytes.
 const NAME_LEN_MAX: usize = 128;
 
-/// The capacity of the table. A name outlives its node, because logs mention failed voters.
+/// The capacity of the table. A name is retained after its node has left, because logs mention
+/// failed voters.
 const NODES_MAX: usize = 16_384;
 
 static TABLE: Mutex<Table> = Mutex::new(Table::new());

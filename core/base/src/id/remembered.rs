@@ -5,31 +5,33 @@ use std::collections::BTreeMap;
 
 use super::{NetworkId, PeerId, Signature};
 
-/// Signatures that are remembered, at most: then it begins anew.
+/// The maximum number of cached signatures. The cache is cleared when it is full.
 const REMEMBERED_MAX: usize = 4_096;
 
-/// By signature: who has signed what.
+/// The signer and the message of each verified signature.
 type Signed = BTreeMap<[u8; 64], (PeerId, Box<[u8]>)>;
 
-/// A network secret: its text, its network and the derived key.
+/// A network secret, its network and the derived key.
 type Secret = (String, NetworkId, [u8; 32]);
 
 thread_local! {
-    /// Outlives a simulation, because the next seed usually has the same secret.
+    /// Retained across simulations, because the next seed usually has the same secret.
     static LATEST_SECRET: RefCell<Option<Secret>> = const { RefCell::new(None) };
     static SIGNED: RefCell<Option<Signed>> = const { RefCell::new(None) };
 }
 
-/// Has this thread remember signatures that were found right, or forget them. In a simulation each of many nodes checks the same ones, and that
-/// takes a tenth of its time.
+/// Enables or disables the cache of verified signatures on this thread.
+///
+/// In a simulation, many nodes verify the same signatures, which would take a tenth of the run
+/// time.
 pub fn remember_signatures(remembers: bool) {
     SIGNED.set(remembers.then(BTreeMap::new));
 }
 
 /// Returns the key that `derive` computes from a network secret.
 ///
-/// A simulation starts many nodes with the same secret, so a thread that remembers signatures also
-/// caches the latest key. No other thread stores the text.
+/// A simulation starts many nodes with the same secret, so a thread that caches signatures also
+/// caches the latest key. No other thread stores the secret.
 pub(crate) fn derive_once(
     text: &str,
     network: NetworkId,
@@ -44,7 +46,7 @@ pub(crate) fn derive_once(
     })
 }
 
-/// Whether `signature` was found right before.
+/// Returns whether `signature` has already been verified for this peer and message.
 pub(super) fn is_remembered(peer: &PeerId, message: &[u8], signature: &Signature) -> bool {
     SIGNED.with_borrow(|signed| {
         let known = signed.as_ref().and_then(|it| it.get(&signature.to_bytes()));
@@ -52,7 +54,7 @@ pub(super) fn is_remembered(peer: &PeerId, message: &[u8], signature: &Signature
     })
 }
 
-/// Takes note that `signature` is right.
+/// Caches a valid signature, if the cache is enabled.
 pub(super) fn remember(peer: &PeerId, message: &[u8], signature: &Signature) {
     SIGNED.with_borrow_mut(|signed| {
         if let Some(signed) = signed {

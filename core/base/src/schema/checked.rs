@@ -1,8 +1,8 @@
-//! Encodes values of applications' types, and notices what the format cannot carry.
+//! Detects application values that the wire format cannot represent.
 //!
-//! The format has no names in it: a field that one value leaves out would be read from the bytes of the next one. serde tells
-//! of each such field, and the codec does not listen. So something stands between the two that does, and that costs nothing as
-//! long as all is well.
+//! The format contains no field names, so a field that a value skips would be decoded from the
+//! bytes of the next field. serde reports each skipped field, but postcard ignores the report. This
+//! module wraps the serializer to turn it into an error, at no cost for valid values.
 
 use std::cell::Cell;
 
@@ -13,10 +13,10 @@ use serde::ser::{
 
 use crate::wire::EncodeError;
 
-/// Why a value cannot be encoded, where it is known better than by the codec's error.
+/// The cause of an encoding failure, if it is more precise than the codec's error.
 pub(super) type Reason = Cell<Option<Flaw>>;
 
-/// What the format cannot carry.
+/// A serde feature that the format cannot represent.
 #[derive(Clone, Copy)]
 pub(super) enum Flaw {
     FieldLeftOut {
@@ -35,7 +35,7 @@ impl From<Flaw> for EncodeError {
     }
 }
 
-/// A value that is encoded under watch.
+/// A value that is serialized with these checks.
 pub(super) struct Checked<'a, T: ?Sized> {
     pub(super) value: &'a T,
     pub(super) reason: &'a Reason,
@@ -44,30 +44,30 @@ pub(super) struct Checked<'a, T: ?Sized> {
 impl<T: Serialize + ?Sized> Serialize for Checked<'_, T> {
     #[inline(always)]
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.value.serialize(Watch {
+        self.value.serialize(CheckedSerializer {
             inner: serializer,
             reason: self.reason,
         })
     }
 }
 
-/// Stands around a serializer.
-struct Watch<'a, S> {
+/// A serializer wrapper that performs the checks.
+struct CheckedSerializer<'a, S> {
     inner: S,
     reason: &'a Reason,
 }
 
-/// The same around what takes the parts of something.
-struct Parts<'a, S> {
+/// The wrapper for the serializer of a compound value.
+struct CheckedCompound<'a, S> {
     inner: S,
     reason: &'a Reason,
-    /// What the struct or variant is called.
+    /// The name of the struct or variant.
     name: &'static str,
 }
 
-impl<'a, S: Serializer> Watch<'a, S> {
+impl<'a, S: Serializer> CheckedSerializer<'a, S> {
     #[inline(always)]
-    const fn around<'v, T: ?Sized>(&self, value: &'v T) -> Checked<'v, T>
+    const fn wrap<'v, T: ?Sized>(&self, value: &'v T) -> Checked<'v, T>
     where
         'a: 'v,
     {
@@ -78,7 +78,7 @@ impl<'a, S: Serializer> Watch<'a, S> {
     }
 }
 
-/// Hands over what has nothing inside.
+/// Forwards the methods for primitive values.
 macro_rules! plain {
     ($($method:ident($type:ty))*) => {$(
         #[inline(always)]
@@ -88,27 +88,27 @@ macro_rules! plain {
     )*};
 }
 
-/// Hands over the beginning of what has parts.
+/// Forwards the methods that start a compound value.
 macro_rules! parts {
     ($($method:ident($($argument:ident: $type:ty),*) -> $parts:ident, $name:expr;)*) => {$(
         #[inline(always)]
         fn $method(self, $($argument: $type),*) -> Result<Self::$parts, S::Error> {
             let inner = self.inner.$method($($argument),*)?;
-            Ok(Parts { inner, reason: self.reason, name: $name })
+            Ok(CheckedCompound { inner, reason: self.reason, name: $name })
         }
     )*};
 }
 
-impl<'a, S: Serializer> Serializer for Watch<'a, S> {
+impl<'a, S: Serializer> Serializer for CheckedSerializer<'a, S> {
     type Ok = S::Ok;
     type Error = S::Error;
-    type SerializeSeq = Parts<'a, S::SerializeSeq>;
-    type SerializeTuple = Parts<'a, S::SerializeTuple>;
-    type SerializeTupleStruct = Parts<'a, S::SerializeTupleStruct>;
-    type SerializeTupleVariant = Parts<'a, S::SerializeTupleVariant>;
-    type SerializeMap = Parts<'a, S::SerializeMap>;
-    type SerializeStruct = Parts<'a, S::SerializeStruct>;
-    type SerializeStructVariant = Parts<'a, S::SerializeStructVariant>;
+    type SerializeSeq = CheckedCompound<'a, S::SerializeSeq>;
+    type SerializeTuple = CheckedCompound<'a, S::SerializeTuple>;
+    type SerializeTupleStruct = CheckedCompound<'a, S::SerializeTupleStruct>;
+    type SerializeTupleVariant = CheckedCompound<'a, S::SerializeTupleVariant>;
+    type SerializeMap = CheckedCompound<'a, S::SerializeMap>;
+    type SerializeStruct = CheckedCompound<'a, S::SerializeStruct>;
+    type SerializeStructVariant = CheckedCompound<'a, S::SerializeStructVariant>;
 
     plain! {
         serialize_bool(bool) serialize_i8(i8) serialize_i16(i16) serialize_i32(i32) serialize_i64(i64) serialize_i128(i128)
@@ -141,7 +141,7 @@ impl<'a, S: Serializer> Serializer for Watch<'a, S> {
 
     #[inline(always)]
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<S::Ok, S::Error> {
-        let value = self.around(value);
+        let value = self.wrap(value);
         self.inner.serialize_some(&value)
     }
 
@@ -161,7 +161,7 @@ impl<'a, S: Serializer> Serializer for Watch<'a, S> {
         name: &'static str,
         value: &T,
     ) -> Result<S::Ok, S::Error> {
-        let value = self.around(value);
+        let value = self.wrap(value);
         self.inner.serialize_newtype_struct(name, &value)
     }
 
@@ -173,16 +173,16 @@ impl<'a, S: Serializer> Serializer for Watch<'a, S> {
         name: &'static str,
         value: &T,
     ) -> Result<S::Ok, S::Error> {
-        let value = self.around(value);
+        let value = self.wrap(value);
         self.inner
             .serialize_newtype_variant(of, index, name, &value)
     }
 
     #[inline(always)]
     fn serialize_seq(self, len: Option<usize>) -> Result<Self::SerializeSeq, S::Error> {
-        self.is_counted(len)?;
+        self.require_len(len)?;
         let inner = self.inner.serialize_seq(len)?;
-        Ok(Parts {
+        Ok(CheckedCompound {
             inner,
             reason: self.reason,
             name: "",
@@ -191,9 +191,9 @@ impl<'a, S: Serializer> Serializer for Watch<'a, S> {
 
     #[inline(always)]
     fn serialize_map(self, len: Option<usize>) -> Result<Self::SerializeMap, S::Error> {
-        self.is_counted(len)?;
+        self.require_len(len)?;
         let inner = self.inner.serialize_map(len)?;
-        Ok(Parts {
+        Ok(CheckedCompound {
             inner,
             reason: self.reason,
             name: "",
@@ -206,31 +206,31 @@ impl<'a, S: Serializer> Serializer for Watch<'a, S> {
     }
 }
 
-impl<S: Serializer> Watch<'_, S> {
+impl<S: Serializer> CheckedSerializer<'_, S> {
     #[inline(always)]
-    fn is_counted(&self, len: Option<usize>) -> Result<(), S::Error> {
+    fn require_len(&self, len: Option<usize>) -> Result<(), S::Error> {
         match len {
             Some(_) => Ok(()),
             None => {
                 self.reason.set(Some(Flaw::UnknownLength));
-                Err(S::Error::custom("a length is not known"))
+                Err(S::Error::custom("the length is unknown"))
             }
         }
     }
 }
 
-impl<S> Parts<'_, S> {
+impl<S> CheckedCompound<'_, S> {
     #[cold]
-    fn left_out<E: serde::ser::Error>(&self, field: &'static str) -> E {
+    fn skipped_field<E: serde::ser::Error>(&self, field: &'static str) -> E {
         let of = self.name;
         self.reason.set(Some(Flaw::FieldLeftOut { of, field }));
-        E::custom("a field is left out")
+        E::custom("a field is skipped")
     }
 }
 
 macro_rules! unnamed {
     ($($trait:ident $method:ident)*) => {$(
-        impl<S: $trait> $trait for Parts<'_, S> {
+        impl<S: $trait> $trait for CheckedCompound<'_, S> {
             type Ok = S::Ok;
             type Error = S::Error;
 
@@ -257,7 +257,7 @@ unnamed! {
 
 macro_rules! named {
     ($($trait:ident)*) => {$(
-        impl<S: $trait> $trait for Parts<'_, S> {
+        impl<S: $trait> $trait for CheckedCompound<'_, S> {
             type Ok = S::Ok;
             type Error = S::Error;
 
@@ -268,7 +268,7 @@ macro_rules! named {
             }
 
             fn skip_field(&mut self, name: &'static str) -> Result<(), S::Error> {
-                Err(self.left_out(name))
+                Err(self.skipped_field(name))
             }
 
             #[inline(always)]
@@ -281,7 +281,7 @@ macro_rules! named {
 
 named!(SerializeStruct SerializeStructVariant);
 
-impl<S: SerializeMap> SerializeMap for Parts<'_, S> {
+impl<S: SerializeMap> SerializeMap for CheckedCompound<'_, S> {
     type Ok = S::Ok;
     type Error = S::Error;
 

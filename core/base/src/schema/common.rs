@@ -1,4 +1,4 @@
-//! What two types have in common.
+//! Computes the fields that two schemas have in common.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,9 +11,10 @@ use super::shape::{Body, Schema, Shape, Type};
 /// the sizes of both schemas.
 const COPIED_MAX: usize = 1 << 16;
 
-/// The schema without the fields that `other` does not have and that its own type fills, which are `filled`. The same where there are none.
+/// Returns `schema` without the fields that are missing from `other` and are listed in `filled`,
+/// the fields that have defaults.
 ///
-/// A value that is written by it has all that a type of the schema needs.
+/// A value that is encoded with the result contains every field that the type of `schema` requires.
 pub fn common(schema: &Schema, filled: &[Field], other: &Schema) -> Schema {
     let mut common = Common {
         schema,
@@ -45,7 +46,7 @@ struct Common<'s> {
 }
 
 impl<'s> Common<'s> {
-    /// What is in a place of the other schema.
+    /// Returns the content of a shape of the other schema.
     fn beside(&self, other: Option<&'s Shape>) -> Option<Content<'s>> {
         self.other
             .content(other?, 0)
@@ -60,7 +61,7 @@ impl<'s> Common<'s> {
     fn shape(&mut self, shape: &'s Shape, other: Option<&'s Shape>) -> Shape {
         match (shape, self.beside(other)) {
             (Shape::Type(at), _) => self.named(*at, other),
-            // Both have no names of their own.
+            // Newtypes and options are transparent when shapes are matched.
             (Shape::Newtype(inner), _) => Shape::Newtype(self.boxed(inner, other)),
             (Shape::Option(inner), Some(Content::Option(beside))) => {
                 Shape::Option(self.boxed(inner, Some(beside)))
@@ -96,7 +97,7 @@ impl<'s> Common<'s> {
         }
     }
 
-    /// What a struct or variant holds.
+    /// Copies the body of a struct or variant, without the fields that can be removed.
     fn body(
         &mut self,
         (at, variant): (usize, usize),
@@ -171,7 +172,7 @@ fn size(shape: &Shape) -> usize {
     1 + names + shape.inside().into_iter().map(size).sum::<usize>()
 }
 
-/// A part of a tuple.
+/// Returns the shape of a tuple element.
 fn part<'s>(content: &Option<Content<'s>>, at: usize) -> Option<&'s Shape> {
     match content {
         Some(Content::Parts(parts @ Parts::Each(_))) if at < parts.len() => Some(parts.get(at)),

@@ -1,15 +1,16 @@
-//! Where two schemas are not the same, whether or not one type can read the other's data.
+//! Finds the first difference between two schemas, regardless of whether they are compatible.
 
 use std::collections::BTreeSet;
 
-use super::difference::{Difference, ReadError, Step, Trouble};
+use super::difference::{Difference, ReadError, Step, ResolveError};
 use super::shape::{Body, Name, Schema, Shape};
 
 /// The maximum number of nested shapes that are compared. Two recursive types whose cycles have
 /// different lengths unfold to the product of these lengths, however shallow each schema is.
 const DEPTH_MAX: usize = 128;
 
-/// The first place in which two schemas differ. `what` names a value of a type that has no name.
+/// Returns the first difference between two schemas. `what` is the root of the path if the type has
+/// no name.
 pub fn difference(there: &Schema, here: &Schema, what: &str) -> Difference {
     let mut comparison = Comparison {
         there,
@@ -23,7 +24,7 @@ pub fn difference(there: &Schema, here: &Schema, what: &str) -> Difference {
             ReadError::Differs(difference) => difference,
             error => unnamed(root, &error.to_string()),
         },
-        // They are unfolded for their digests, so this is no place that is looked at here.
+        // The digests differ at a position that this comparison does not visit.
         Ok(()) => unnamed(root, "another type"),
     }
 }
@@ -35,14 +36,14 @@ fn unnamed(path: &str, here: &str) -> Difference {
 struct Comparison<'s> {
     there: &'s Schema,
     here: &'s Schema,
-    /// The named types that were compared, or are being.
+    /// The pairs of named types whose comparison has started.
     compared: BTreeSet<(usize, usize)>,
-    /// The number of shapes around the current one.
+    /// The current nesting depth.
     depth: usize,
 }
 
 impl<'s> Comparison<'s> {
-    fn compare(&mut self, there: &'s Shape, here: &'s Shape) -> Result<(), Trouble> {
+    fn compare(&mut self, there: &'s Shape, here: &'s Shape) -> Result<(), ResolveError> {
         if self.depth == DEPTH_MAX {
             return Ok(());
         }
@@ -52,7 +53,7 @@ impl<'s> Comparison<'s> {
         compared
     }
 
-    fn compare_shapes(&mut self, there: &'s Shape, here: &'s Shape) -> Result<(), Trouble> {
+    fn compare_shapes(&mut self, there: &'s Shape, here: &'s Shape) -> Result<(), ResolveError> {
         match (there, here) {
             (Shape::Type(a), Shape::Type(b)) => self.compare_types(*a, *b),
             (Shape::Option(a), Shape::Option(b)) => self.compare(a, b),
@@ -77,14 +78,14 @@ impl<'s> Comparison<'s> {
                 self.compare_named(&a, &b, Step::Field)
             }
             (a, b) if a == b => Ok(()),
-            (a, b) => Err(Trouble::differs(
+            (a, b) => Err(ResolveError::differs(
                 self.there.describe(a),
                 self.here.describe(b),
             )),
         }
     }
 
-    fn compare_types(&mut self, a: usize, b: usize) -> Result<(), Trouble> {
+    fn compare_types(&mut self, a: usize, b: usize) -> Result<(), ResolveError> {
         let (Some(there), Some(here)) = (self.there.types.get(a), self.here.types.get(b)) else {
             return Ok(());
         };
@@ -92,7 +93,7 @@ impl<'s> Comparison<'s> {
             return Ok(());
         }
         if there.name != here.name {
-            return Err(Trouble::differs(there.name.clone(), here.name.clone()));
+            return Err(ResolveError::differs(there.name.clone(), here.name.clone()));
         }
         match (&there.body, &here.body) {
             (Body::Struct(a), Body::Struct(b)) => self.compare(a, b),
@@ -103,45 +104,45 @@ impl<'s> Comparison<'s> {
                 });
                 self.compare_named(&a, &b, Step::Variant)
             }
-            (Body::Struct(_), Body::Enum(_)) => Err(Trouble::differs("a struct", "an enum")),
-            (Body::Enum(_), Body::Struct(_)) => Err(Trouble::differs("an enum", "a struct")),
+            (Body::Struct(_), Body::Enum(_)) => Err(ResolveError::differs("a struct", "an enum")),
+            (Body::Enum(_), Body::Struct(_)) => Err(ResolveError::differs("an enum", "a struct")),
         }
     }
 
-    /// Compares fields, or variants.
+    /// Compares two lists of fields or variants.
     fn compare_named(
         &mut self,
         there: &[(&'s Name, &'s Shape)],
         here: &[(&'s Name, &'s Shape)],
         step: fn(Name) -> Step,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), ResolveError> {
         let find = |among: &[(&'s Name, &'s Shape)], name: &Name| {
             among.iter().position(|(other, _)| *other == name)
         };
         for (place, (name, shape)) in there.iter().enumerate() {
             let compared = match find(here, name) {
-                None => Err(Trouble::differs(self.there.describe(shape), "missing")),
+                None => Err(ResolveError::differs(self.there.describe(shape), "missing")),
                 Some(at) => self
                     .compare(shape, here[at].1)
                     .and_then(|()| match at == place {
                         true => Ok(()),
-                        false => Err(Trouble::differs(
-                            format!("place {place}"),
-                            format!("place {at}"),
+                        false => Err(ResolveError::differs(
+                            format!("position {place}"),
+                            format!("position {at}"),
                         )),
                     }),
             };
             if compared.is_ok() {
                 continue;
             }
-            // What was added in front moves all others up: that is told of, not they.
+            // An insertion shifts all later entries. Report the insertion instead of the shift.
             let added = here
                 .iter()
                 .take(place + 1)
                 .find(|(name, _)| find(there, name).is_none());
             match added {
                 Some((name, shape)) => {
-                    let added = Trouble::differs("missing", self.here.describe(shape));
+                    let added = ResolveError::differs("missing", self.here.describe(shape));
                     return within(step((*name).clone()), Err(added));
                 }
                 None => within(step((*name).clone()), compared)?,
@@ -149,7 +150,7 @@ impl<'s> Comparison<'s> {
         }
         match here.iter().find(|(name, _)| find(there, name).is_none()) {
             Some((name, shape)) => {
-                let added = Trouble::differs("missing", self.here.describe(shape));
+                let added = ResolveError::differs("missing", self.here.describe(shape));
                 within(step((*name).clone()), Err(added))
             }
             None => Ok(()),
@@ -157,7 +158,7 @@ impl<'s> Comparison<'s> {
     }
 }
 
-fn within(step: Step, compared: Result<(), Trouble>) -> Result<(), Trouble> {
+fn within(step: Step, compared: Result<(), ResolveError>) -> Result<(), ResolveError> {
     compared.map_err(|trouble| trouble.within(step))
 }
 
@@ -217,7 +218,7 @@ mod tests {
                 "`Key.new`: missing there, u8 here",
                 "`Key.new`: missing there, u8 here",
                 "`Key.of`: Vec<Kind> there, missing here",
-                "`Key.id`: place 0 there, place 1 here",
+                "`Key.id`: position 0 there, position 1 here",
                 "`Key.of[]::Person.name`: String there, char here",
                 "`Key.of[]::Robot`: missing there, () here",
                 "`Key`: Key there, Id here",

@@ -1,13 +1,13 @@
-//! What is in a place of a value, whatever it is called.
+//! A structural view of shapes that ignores type names and newtypes.
 
-use super::difference::Trouble;
+use super::difference::ResolveError;
 use super::shape::{Body, Name, Primitive, Schema, Shape};
 use crate::wire::{DEPTH_MAX, DecodeError};
 
-/// So many levels of a type are told.
+/// The maximum number of nesting levels in the description of a type.
 const DESCRIBED_DEPTH_MAX: u32 = 5;
 
-/// What is in a place, whatever it is called.
+/// The structure of a shape after named types and newtypes have been resolved.
 #[derive(Clone, Copy)]
 pub(super) enum Content<'s> {
     Primitive(Primitive),
@@ -20,7 +20,7 @@ pub(super) enum Content<'s> {
     Unknown,
 }
 
-/// The parts of a tuple.
+/// The element shapes of a tuple or array.
 #[derive(Clone, Copy)]
 pub(super) enum Parts<'s> {
     Each(&'s [Shape]),
@@ -44,17 +44,18 @@ impl<'s> Parts<'s> {
 }
 
 impl Schema {
-    /// What is in a place of this shape, without its names; and how deep the places inside are.
+    /// Resolves named types and newtypes in `shape`. Returns its content and the depth of its
+    /// children.
     pub(super) fn content<'s>(
         &'s self,
         mut shape: &'s Shape,
         mut depth: u32,
-    ) -> Result<(Content<'s>, u32), Trouble> {
+    ) -> Result<(Content<'s>, u32), ResolveError> {
         loop {
-            // A recursive type has values of any depth. The levels are counted as in
-            // `decode_bounded`, so that every value that its own type reads can be read by name.
+            // A recursive type has values of any depth. Levels are counted as in `decode_bounded`,
+            // so that every value that its own type can decode can also be decoded by name.
             if depth > DEPTH_MAX {
-                return Err(Trouble::malformed(DecodeError::Unbounded));
+                return Err(ResolveError::malformed(DecodeError::Unbounded));
             }
             let content = match shape {
                 shape if !shape.is_known() => Content::Unknown,
@@ -64,7 +65,7 @@ impl Schema {
                 }
                 Shape::Type(at) => match self.types.get(*at).map(|it| &it.body) {
                     Some(Body::Struct(body)) => {
-                        // A struct is one level together with its parts.
+                        // A struct and its fields count as one level.
                         depth += u32::from(matches!(body, Shape::Type(_)));
                         shape = body;
                         continue;
@@ -85,7 +86,7 @@ impl Schema {
         }
     }
 
-    /// What is in a newtype; `None` for anything else.
+    /// Returns the inner shape of a newtype, or `None` for any other shape.
     pub(super) fn newtype<'s>(&'s self, shape: &'s Shape) -> Option<&'s Shape> {
         let body = match shape {
             Shape::Type(at) => self.types.get(*at).map(|it| &it.body),
@@ -99,7 +100,7 @@ impl Schema {
         }
     }
 
-    /// What is in a place, in the words of who has written it.
+    /// Describes `shape` in Rust syntax, for error messages.
     pub(super) fn describe(&self, shape: &Shape) -> String {
         self.describe_to(shape, DESCRIBED_DEPTH_MAX)
     }

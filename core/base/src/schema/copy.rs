@@ -1,7 +1,8 @@
-//! Copies the next of several values that follow each other, where only its schema is known.
+//! Copies one value from a concatenation of encoded values, using only its schema.
 //!
-//! Where the value ends, and whether its bytes are one at all, must be found alike by those who have the type and those who have its
-//! schema alone. So the same deserializer is asked for the same things as the type asks for, and its bounds are in force here too.
+//! Nodes that have the type and nodes that have only its schema must agree on where a value ends
+//! and whether it is valid. This module therefore makes the same calls to the same bounded
+//! deserializer as the type would.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -15,20 +16,20 @@ use serde::{Deserialize, Serialize};
 use super::shape::{Body, Primitive, Schema, Shape};
 use crate::wire::{self, DecodeError, Values};
 
-/// So many parts that take no bytes are copied of the values of one command, or of one chunk of a snapshot. A schema of a few bytes may stand for
-/// any number of them.
+/// The maximum number of zero-length elements in the values of one command or snapshot chunk. A
+/// schema of a few bytes can describe any number of such elements.
 const EMPTY_PARTS_MAX: usize = 1 << 22;
 
-/// Why a value cannot be copied.
+/// The error returned if a value cannot be copied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CopyError {
-    /// The bytes are no value of this schema.
+    /// The bytes are not a valid value of the schema.
     Malformed(DecodeError),
-    /// The schema does not say enough to tell.
+    /// The schema is not sufficient to find the end of the value.
     SchemaRequired,
 }
 
-/// Copies values that follow each other.
+/// Copies consecutive encoded values.
 #[derive(Debug)]
 pub struct Copier {
     empty_parts: usize,
@@ -48,11 +49,13 @@ impl Copier {
         }
     }
 
-    /// Appends the next of `values` to `to`, as its type would write it again. It is of the schema `writer`, and has so many levels
-    /// around it.
+    /// Appends the next value of `values` to `to`, re-encoded as its own type would encode it.
+    ///
+    /// `writer` is the schema of the value, and `depth` is the number of levels that enclose it.
     ///
     /// # Errors
-    /// [`CopyError`]. `to` then ends with a part of it.
+    /// Returns a [`CopyError`] if the value is malformed or the schema is incomplete. `to` may then
+    /// end with a partial value.
     pub fn copy(
         &mut self,
         values: &mut Values<'_>,
@@ -75,7 +78,7 @@ impl Copier {
     }
 }
 
-/// A value that is being copied.
+/// The state of copying one value.
 struct Copy<'s, 'o> {
     schema: &'s Schema,
     to: &'o mut BytesMut,
@@ -83,7 +86,7 @@ struct Copy<'s, 'o> {
     is_undescribed: bool,
 }
 
-/// One place in it.
+/// A position in the value that is being copied.
 struct Place<'c, 's, 'o> {
     copy: &'c mut Copy<'s, 'o>,
     shape: &'s Shape,
@@ -106,7 +109,7 @@ impl<'s, 'o> Copy<'s, 'o> {
 }
 
 impl<'s> Place<'_, 's, '_> {
-    /// How many parts there are, where these are known.
+    /// Returns the number of elements or fields, if all of their shapes are known.
     const fn parts(&self) -> Option<usize> {
         match self.shape {
             Shape::Array(len, _) => Some(*len),
@@ -124,7 +127,7 @@ impl<'s> Place<'_, 's, '_> {
         }
     }
 
-    /// Copies what has parts, or a struct without any.
+    /// Copies a tuple, an array or the body of a struct.
     fn copy_body<'de, D: Deserializer<'de>>(self, from: D) -> Result<(), D::Error> {
         match (self.parts(), self.shape) {
             (Some(len), _) => from.deserialize_tuple(len, self),
@@ -186,7 +189,7 @@ impl<'de> Visitor<'de> for Place<'_, '_, '_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("what the schema says")
+        f.write_str("a value that matches the schema")
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<(), E> {
@@ -230,7 +233,8 @@ impl<'de> Visitor<'de> for Place<'_, '_, '_> {
             }
             return Ok(());
         };
-        // The length is not told where there are fewer bytes than elements: then these have none, or an end is missing.
+        // There is no size hint if there are fewer bytes than elements. In that case, either the
+        // elements have zero length or the input is truncated.
         let len = from.size_hint();
         if let Some(len) = len {
             self.copy.put(&len)?;
@@ -266,7 +270,7 @@ impl<'de> Visitor<'de> for Place<'_, '_, '_> {
             _ => &[],
         };
         let Some((_, shape)) = variants.get(index as usize) else {
-            return Err(A::Error::custom("there is no such variant"));
+            return Err(A::Error::custom("unknown variant"));
         };
         self.copy.put(&index)?;
         let inside = self.copy.place(shape);
@@ -344,7 +348,8 @@ mod tests {
         })
     }
 
-    /// What the type makes of the next value, and what its schema does: how much is left, and how it is written again.
+    /// Decodes the next value once with its type and once with its schema. Each result is the
+    /// number of remaining bytes and the re-encoded value.
     fn both<T: Serialize + DeserializeOwned + 'static>(
         bytes: &[u8],
         depth: u32,
@@ -383,7 +388,8 @@ mod tests {
             }
             for depth in [0, depth] {
                 let [typed, copied] = both::<Tree>(&bytes, depth);
-                // The entries of a map may come in any order, and twice: that a type sorts them its schema does not tell.
+                // Map entries may be unordered or duplicated. The schema does not show that the
+                // type sorts them.
                 let read = Values::new(&bytes).next_inside::<Tree>(depth);
                 let has_map = read.is_ok_and(|tree| format!("{tree:?}").contains("Named"));
                 if has_map {
@@ -402,7 +408,7 @@ mod tests {
         let schema = Schema::new(endless, Vec::new());
         let copied = Copier::new().copy(&mut Values::new(&[]), 0, &schema, &mut BytesMut::new());
         assert_eq!(copied, Err(CopyError::SchemaRequired));
-        // A type that holds nothing but itself has no value.
+        // A type that contains only itself has no values.
         let itself = super::super::shape::Type {
             name: "Itself".into(),
             body: Body::Struct(Shape::Type(0)),

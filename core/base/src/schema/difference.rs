@@ -1,4 +1,4 @@
-//! Where two types differ so that one cannot read the other's data.
+//! Errors that describe why one type cannot decode the data of another.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -11,20 +11,22 @@ use crate::id::Digest;
 use crate::text;
 use crate::wire::DecodeError;
 
-/// The longest part of a [`Difference`] that is sent, in bytes.
+/// The maximum length in bytes of each string of a [`Difference`] that is sent to a peer.
 const TEXT_LEN_MAX: usize = 256;
 
-/// A place where what was written cannot be read.
+/// An incompatibility between a remote type and the local type.
+///
+/// `Display` prints the path, the remote type ("there") and the local type ("here").
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
 #[error("`{path}`: {remote} there, {local} here")]
 pub struct Difference {
-    /// The place, such as `Order.price`.
+    /// The path of the incompatible field or variant, such as `Order.price`.
     #[serde(deserialize_with = "text::deserialize")]
     pub path: String,
-    /// What was written there.
+    /// A description of the remote type at this path.
     #[serde(deserialize_with = "text::deserialize")]
     pub remote: String,
-    /// What is read here.
+    /// A description of the local type at this path.
     #[serde(deserialize_with = "text::deserialize")]
     pub local: String,
 }
@@ -39,7 +41,7 @@ impl Difference {
         }
     }
 
-    /// Types that have no names, told apart by the digests of their schemas.
+    /// Creates a difference between two types for which only the schema digests are known.
     #[must_use]
     #[doc(hidden)]
     pub fn of_digests(there: Digest, here: Digest) -> Self {
@@ -51,7 +53,7 @@ impl Difference {
         }
     }
 
-    /// The same, seen from the other side.
+    /// Swaps the remote and local sides.
     #[must_use]
     pub fn reversed(self) -> Self {
         let (there, here) = (self.local, self.remote);
@@ -72,33 +74,33 @@ impl Difference {
     }
 }
 
-/// Data that another type has written cannot be read as a value of this one.
+/// The error returned if data that another type has encoded cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// The types do not match, for this value at least.
+    /// The types are incompatible, at least for this value.
     #[error(transparent)]
     Differs(Difference),
-    /// The types match, and the type's own `Deserialize` refuses the value.
+    /// The types are compatible, but the `Deserialize` implementation rejects the value.
     #[error("`{path}`: {reason}")]
     Refused {
-        /// The place.
+        /// The path of the rejected value.
         path: String,
-        /// What `Deserialize` says.
+        /// The error message from `Deserialize`.
         reason: String,
     },
-    /// The bytes are not what their schema says.
+    /// The bytes do not match their schema.
     #[error(transparent)]
     Malformed(DecodeError),
 }
 
-/// A step from a value to one inside of it.
+/// One segment of a path into a value.
 #[derive(Clone, Debug)]
 pub(super) enum Step {
     Field(Name),
     Variant(Name),
     /// An element of a sequence or map.
     Element,
-    /// A part of a tuple.
+    /// An element of a tuple.
     Part(usize),
 }
 
@@ -113,20 +115,21 @@ impl fmt::Display for Step {
     }
 }
 
-/// What goes wrong while a value is read. It is small, since each level of a value has room for one on the stack.
+/// An error during schema resolution. It is boxed because the stack frame of every nesting level
+/// reserves space for one.
 #[derive(Debug)]
-pub(super) struct Trouble(Box<Cause>);
+pub(super) struct ResolveError(Box<Cause>);
 
 #[derive(Debug)]
 struct Cause {
     kind: Kind,
-    /// The way from the place to the whole value.
+    /// The path segments, from the innermost to the outermost.
     steps: Vec<Step>,
 }
 
 #[derive(Debug)]
 enum Kind {
-    /// Something else is there than what is read.
+    /// The encoded type does not match the requested type.
     Type {
         there: Cow<'static, str>,
         here: Cow<'static, str>,
@@ -136,20 +139,21 @@ enum Kind {
     Malformed(DecodeError),
 }
 
-/// What is to blame for a difference.
+/// The cause of a mismatch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Blame {
-    /// The types, and the place has not told yet what it is.
+    /// The types are incompatible, but the description of the encoded type has not been added yet.
     Unnamed,
-    /// The number of parts or their names. The place tells whether its type has them or the value; where it is left without
-    /// that, a type has refused what it had read, and takes others.
+    /// The number or the names of the elements differ. The enclosing deserializer decides whether
+    /// they depend on the type or on the value. If the error propagates without that decision, a
+    /// type has rejected a value after decoding it, and may accept other values.
     Parts,
     Types,
-    /// Another value of the same type could be read.
+    /// Another value of the same type could be decoded.
     Value,
 }
 
-impl Trouble {
+impl ResolveError {
     pub(super) fn differs(
         there: impl Into<Cow<'static, str>>,
         here: impl Into<Cow<'static, str>>,
@@ -161,12 +165,13 @@ impl Trouble {
         })
     }
 
-    /// The place cannot be described.
+    /// Creates the error for a shape that the schema does not describe.
     pub(super) fn unknown() -> Self {
-        Self::differs("a type that cannot be described", "something by name")
+        Self::differs("a type that cannot be described", "a type that is decoded by name")
     }
 
-    /// The same, where another value of the same type could be read.
+    /// Attributes the mismatch to the value, because another value of the same type could be
+    /// decoded.
     pub(super) fn of_value(mut self) -> Self {
         if let Kind::Type { blame, .. } = &mut self.0.kind {
             *blame = Blame::Value;
@@ -174,7 +179,7 @@ impl Trouble {
         self
     }
 
-    /// The same, where it is the number of parts or their names.
+    /// Attributes the mismatch to the number or the names of the elements.
     fn of_parts(mut self) -> Self {
         if let Kind::Type { blame, .. } = &mut self.0.kind {
             *blame = Blame::Parts;
@@ -182,7 +187,8 @@ impl Trouble {
         self
     }
 
-    /// Whether the types are to blame, so that no value can be read that has this place.
+    /// Returns whether the types are incompatible, so that no value that contains this path can be
+    /// decoded.
     pub(super) fn is_of_types(&self) -> bool {
         let is_of_types = |blame| matches!(blame, Blame::Unnamed | Blame::Types);
         matches!(&self.0.kind, Kind::Type { blame, .. } if is_of_types(*blame))
@@ -192,7 +198,8 @@ impl Trouble {
         Self::from(Kind::Malformed(error))
     }
 
-    /// Adds what the place knows of it, where that is to blame: what it is, and whether its value says which parts it has.
+    /// Completes a mismatch with descriptions of the encoded and requested types. `has_own_parts`
+    /// is true if the elements depend on the value, as in a sequence or a map.
     pub(super) fn named(
         mut self,
         there_is: impl FnOnce() -> String,
@@ -216,7 +223,7 @@ impl Trouble {
         self
     }
 
-    /// The same, seen from one step further out.
+    /// Prepends `step` to the path.
     pub(super) fn within(mut self, step: Step) -> Self {
         if let Kind::Type { blame, .. } = &mut self.0.kind
             && *blame == Blame::Parts
@@ -227,7 +234,7 @@ impl Trouble {
         self
     }
 
-    /// The difference of types that it is, if it is one.
+    /// Converts the error to a [`Difference`] if it is a type mismatch.
     pub(super) fn difference(self, root: &str) -> Option<Difference> {
         match self.told(root) {
             ReadError::Differs(difference) => Some(difference),
@@ -235,13 +242,13 @@ impl Trouble {
         }
     }
 
-    /// The error for the application, whose value is of the type `root`.
+    /// Converts the error to a [`ReadError`] whose path starts with `root`.
     pub(super) fn told(self, root: &str) -> ReadError {
         use fmt::Write as _;
 
         let mut path = root.to_owned();
         for step in self.0.steps.iter().rev() {
-            // Writing to a string does not fail.
+            // Writing to a `String` cannot fail.
             let _ = write!(path, "{step}");
         }
         match self.0.kind {
@@ -257,29 +264,29 @@ impl Trouble {
     }
 }
 
-impl From<Kind> for Trouble {
+impl From<Kind> for ResolveError {
     fn from(kind: Kind) -> Self {
         let steps = Vec::new();
         Self(Box::new(Cause { kind, steps }))
     }
 }
 
-impl fmt::Display for Trouble {
+impl fmt::Display for ResolveError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}", self.0.kind)
     }
 }
 
-impl std::error::Error for Trouble {}
+impl std::error::Error for ResolveError {}
 
-/// serde's own words for what goes wrong tell whether the type is to blame or the value.
-impl de::Error for Trouble {
+/// The constructor that serde calls determines whether the type or the value causes the error.
+impl de::Error for ResolveError {
     fn custom<T: fmt::Display>(reason: T) -> Self {
         Self::from(Kind::Refused(reason.to_string()))
     }
 
     fn invalid_type(there: Unexpected<'_>, here: &dyn Expected) -> Self {
-        // So serde says that a number has more than 64 bits.
+        // serde reports integers of more than 64 bits as `Unexpected::Other`.
         if let Unexpected::Other(_) = there {
             return Self::invalid_value(there, here);
         }

@@ -1,31 +1,33 @@
-//! Encoded values that together show all of a schema.
+//! Generates encoded example values that together cover a schema.
 //!
-//! Wherever a value is one thing or another, each way is gone once at least. One that cannot be read is not gone again, so that the
-//! examples get as far as any value does.
+//! Every branch of every enum, option, sequence and map is taken at least once. A branch that
+//! cannot be decoded is not taken again, so that the examples reach every position that a decodable
+//! value can reach.
 
 use super::shape::{Body, Primitive, Schema, Shape};
 use crate::wire;
 
-/// So many places are written over all examples: types that hold each other may have more ways than can be gone.
+/// The maximum number of steps for all examples. Mutually recursive types can have too many
+/// branches to enumerate.
 const STEPS_MAX: usize = 1 << 18;
 
-/// A place where a value is one thing or another: a variant of an enum, with something in it or without.
+/// A choice in a value: the variant of an enum, or whether an option, sequence or map is empty.
 struct Fork {
     ways: Vec<Way>,
-    /// The way that the latest example goes, and the bytes that it has for that.
+    /// The index of the branch that the latest example takes. `bytes` is the range of its encoding.
     taken: usize,
     bytes: std::ops::Range<usize>,
 }
 
-/// One way to go on, with the forks on it.
+/// One branch of a fork, with the forks nested in it.
 pub(super) struct Way {
-    /// What the encoding says for it.
+    /// The variant index, option tag or length that encodes this branch.
     number: usize,
     forks: Vec<Fork>,
-    /// So many of them the latest example has passed.
+    /// The number of `forks` that the latest example has passed.
     passed: usize,
     visits: usize,
-    /// There is something on it that was not read yet.
+    /// Whether the branch contains a position that has not been decoded yet.
     pub(super) is_open: bool,
     is_refused: bool,
 }
@@ -42,7 +44,7 @@ impl Way {
         }
     }
 
-    /// Notes that the latest example was read.
+    /// Records that the latest example was decoded.
     pub(super) fn close(&mut self) {
         let taken = |fork: &mut Fork| fork.ways[fork.taken].close();
         self.forks.iter_mut().for_each(taken);
@@ -50,8 +52,8 @@ impl Way {
         self.is_open = self.forks.iter().any(|fork| fork.ways.iter().any(is_open));
     }
 
-    /// Notes that the latest example could not be read further than this: the innermost way around the place is to blame.
-    /// `false` where there is none.
+    /// Records that decoding the latest example failed at offset `read_to`, and rejects the
+    /// innermost branch that contains that offset. Returns `false` if there is no such branch.
     pub(super) fn refuse(&mut self, read_to: usize) -> bool {
         let is_there = |fork: &&mut Fork| fork.bytes.start < read_to && read_to <= fork.bytes.end;
         let Some(fork) = self.forks.iter_mut().find(is_there) else {
@@ -65,7 +67,7 @@ impl Way {
 }
 
 impl Fork {
-    /// The way to go next: the one gone least of those that are open, or one that can be read.
+    /// Chooses the least visited open branch, or otherwise a branch that can be decoded.
     fn choose(&mut self) -> Option<&mut Way> {
         let ways = self.ways.iter().enumerate();
         let left = ways.filter(|(_, way)| !way.is_refused);
@@ -75,13 +77,14 @@ impl Fork {
     }
 }
 
-/// Writes values of a schema.
+/// A generator of example values for a schema.
 pub(super) struct Examples<'s> {
     schema: &'s Schema,
-    /// For each type the variants that lead to its smallest values; none where it has no values. A struct counts as one variant.
+    /// For each type, the variants that lead to its smallest values. The list is empty if the type
+    /// has no values. A struct counts as one variant.
     smallest: Vec<Vec<usize>>,
     pub(super) example: Vec<u8>,
-    /// The shapes with forks that the place is in, by where they lie in memory.
+    /// The addresses of the forking shapes that enclose the current position.
     around: Vec<*const ()>,
     pub(super) steps: usize,
 }
@@ -89,7 +92,8 @@ pub(super) struct Examples<'s> {
 impl<'s> Examples<'s> {
     pub(super) fn new(schema: &'s Schema) -> Self {
         let mut smallest = vec![Vec::new(); schema.types.len()];
-        // Each round finds the types that nest one more. Those inside mostly come later in the list.
+        // Each round finds the types that nest one level more. Inner types usually come later in
+        // the list.
         for _ in 0..wire::DEPTH_MAX {
             let mut has_found = false;
             for at in (0..smallest.len()).rev() {
@@ -113,14 +117,14 @@ impl<'s> Examples<'s> {
         }
     }
 
-    /// Writes the next example; `false` where there is none.
+    /// Writes the next example. Returns `false` if there are no more examples.
     pub(super) fn write_next(&mut self, value: &mut Way) -> bool {
         self.example.clear();
         value.passed = 0;
         self.write(&self.schema.root, value, 0)
     }
 
-    /// Appends a value of this shape; `false` where none can be read.
+    /// Appends a value of this shape. Returns `false` if there is no decodable value.
     fn write(&mut self, shape: &'s Shape, way: &mut Way, depth: usize) -> bool {
         if !self.spend(1) || depth > wire::DEPTH_MAX as usize {
             return false;
@@ -165,7 +169,8 @@ impl<'s> Examples<'s> {
         }
     }
 
-    /// Goes one of several `ways`, each with a number and what is `inside`.
+    /// Writes one of the branches whose tags are in `ways`. `inside` returns the shapes in a
+    /// branch.
     fn write_fork(
         &mut self,
         of: *const (),
@@ -205,14 +210,14 @@ impl<'s> Examples<'s> {
         is_written
     }
 
-    /// `false` where no steps are left.
+    /// Consumes `steps` from the budget. Returns `false` if the budget is exhausted.
     fn spend(&mut self, steps: usize) -> bool {
         self.steps = self.steps.saturating_sub(steps);
         self.steps > 0
     }
 }
 
-/// Whether there are values of this shape, as far as is known of its types.
+/// Returns whether this shape has a value, according to the types found so far.
 fn has_value(shape: &Shape, smallest: &[Vec<usize>]) -> bool {
     match shape {
         shape if !shape.is_known() => false,
@@ -225,7 +230,7 @@ fn has_value(shape: &Shape, smallest: &[Vec<usize>]) -> bool {
     }
 }
 
-/// Appends a value that most types take.
+/// Appends a value that most types accept.
 fn put_primitive(primitive: Primitive, out: &mut Vec<u8>) {
     match primitive {
         Primitive::Bool => put(&true, out),
@@ -242,6 +247,6 @@ fn put_primitive(primitive: Primitive, out: &mut Vec<u8>) {
 }
 
 fn put(value: &(impl serde::Serialize + ?Sized), out: &mut Vec<u8>) {
-    // Numbers and texts can always be encoded.
+    // Encoding a number or a string cannot fail.
     out.extend(wire::encode(value).unwrap_or_default());
 }

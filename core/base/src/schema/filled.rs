@@ -1,4 +1,4 @@
-//! Which fields a type fills by itself where they are missing.
+//! Finds the fields that a type fills with a default if they are missing.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -6,13 +6,14 @@ use serde::de::DeserializeOwned;
 use super::fit::fit;
 use super::shape::{Body, Schema, Shape};
 
-/// A field of a named type: the type's place in the schema, that of the variant, and that of the field. A struct counts as a variant.
+/// A field of a named type, as the indexes of the type, the variant and the field. A struct counts
+/// as one variant.
 pub type Field = (u32, u32, u32);
 
-/// So many fields are tried at most. Further ones count as needed.
+/// The maximum number of fields that are tested. Further fields are treated as required.
 const FIELDS_MAX: usize = 1_024;
 
-/// The fields that `T` can do without, found out by leaving out one after the other.
+/// Returns the fields that `T` does not require, by omitting each field in turn.
 pub(super) fn find<T: Serialize + DeserializeOwned>(schema: &Schema) -> Vec<Field> {
     let fields = schema.fields().into_iter().take(FIELDS_MAX);
     let is_filled = |field: &Field| {
@@ -23,7 +24,7 @@ pub(super) fn find<T: Serialize + DeserializeOwned>(schema: &Schema) -> Vec<Fiel
 }
 
 impl Schema {
-    /// All fields that have names.
+    /// Returns all named fields.
     fn fields(&self) -> Vec<Field> {
         let mut fields = Vec::new();
         for (at, named) in (0..).zip(&self.types) {
@@ -36,7 +37,7 @@ impl Schema {
         fields
     }
 
-    /// The schema without a field.
+    /// Returns a copy of the schema without the given field.
     fn without(&self, (at, variant, field): Field) -> Self {
         let mut types = self.types.clone();
         let shape = match types.get_mut(at as usize).map(|it| &mut it.body) {

@@ -1,35 +1,39 @@
-//! Whether a type can read what another one writes, before there is anything to read.
+//! Checks whether a type can decode the values of another type, before any data is received.
 //!
-//! serde decides that, and only while it reads: nobody else knows which fields have a default. So examples are made of the writer's
-//! schema, and are read.
+//! Only serde knows which fields have defaults, and it reveals that only during deserialization.
+//! The check therefore generates examples from the writer's schema and decodes them.
 
 use std::marker::PhantomData;
 
 use serde::de::DeserializeOwned;
 
-use super::difference::{Difference, ReadError, Trouble};
+use super::difference::{Difference, ReadError, ResolveError};
 use super::examples::{Examples, Way};
 use super::shape::Schema;
 use super::source::Source;
 
-/// The most differences that are told.
+/// The maximum number of reported differences.
 const DIFFERENCES_MAX: usize = 8;
 
-/// How far a type can read what another one writes.
+/// The extent to which a type can decode the values of another type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Compatibility {
-    /// Some values can be read, if only those in which a sequence has no elements or an option holds nothing.
+    /// Whether at least some values can be decoded, if only those with an empty sequence or a
+    /// `None`.
     pub is_readable: bool,
-    /// Where others cannot, the first places of them. Empty where all values can be read, as far as their types tell: a number may
-    /// still be too large.
+    /// The first differences that prevent some values from being decoded.
+    ///
+    /// The list is empty if the types are fully compatible. An individual value can still be
+    /// rejected, for example if a number is out of range.
     pub differences: Vec<Difference>,
 }
 
 impl Compatibility {
-    /// Nothing that a type of the schema `writer` writes can be read.
+    /// Returns the result for a type that cannot decode any value of the schema `writer`, because
+    /// it uses a custom encoding.
     #[must_use]
     pub fn none(writer: &Schema) -> Self {
-        let (there, here) = ("a type with names", "an encoding of its own");
+        let (there, here) = ("a serde type", "a custom encoding");
         let difference = Difference::escaped(writer.path_root(), there, here);
         Self {
             is_readable: false,
@@ -38,7 +42,7 @@ impl Compatibility {
     }
 }
 
-/// How far `T` can read what a type of the schema `writer` writes.
+/// Checks whether `T` can decode values of the schema `writer`.
 #[must_use]
 pub fn fit<T: DeserializeOwned>(writer: &Schema) -> Compatibility {
     fit_by(writer, &|source| {
@@ -46,13 +50,13 @@ pub fn fit<T: DeserializeOwned>(writer: &Schema) -> Compatibility {
     })
 }
 
-/// The same for a type that `read` reads.
+/// Checks compatibility like [`fit`], using `read` to decode each example.
 pub(super) fn fit_by(
     writer: &Schema,
-    read: &dyn Fn(&mut Source<'_, '_>) -> Result<(), Trouble>,
+    read: &dyn Fn(&mut Source<'_, '_>) -> Result<(), ResolveError>,
 ) -> Compatibility {
     let (mut is_readable, mut differences) = (false, Vec::new());
-    let mut note = |trouble: Trouble| {
+    let mut note = |trouble: ResolveError| {
         if let ReadError::Differs(difference) = trouble.told(writer.path_root())
             && !differences.contains(&difference)
         {
@@ -68,7 +72,7 @@ pub(super) fn fit_by(
         source.compares_types = true;
         let outcome = read(&mut source);
         let read_to = examples.example.len() - source.rest.len();
-        let is_refused = outcome.as_ref().is_err_and(Trouble::is_of_types);
+        let is_refused = outcome.as_ref().is_err_and(ResolveError::is_of_types);
         noted = outcome.map_or_else(&mut note, |()| noted);
         if !is_refused {
             is_readable = true;
@@ -81,11 +85,11 @@ pub(super) fn fit_by(
         }
     }
     if !writer.is_known() || (!is_readable && noted == 0) {
-        note(Trouble::unknown());
+        note(ResolveError::unknown());
     }
     differences.truncate(DIFFERENCES_MAX);
     Compatibility {
-        // What was not tried may be readable.
+        // If the step budget is exhausted, an untested value may still be decodable.
         is_readable: is_readable || examples.steps == 0,
         differences,
     }
@@ -143,7 +147,8 @@ mod tests {
             differences: Vec::new(),
         };
         assert_eq!(both, [whole.clone(), whole]);
-        // The other way round a variant is unknown, and the others can be read.
+        // In the opposite direction, a field is missing and one variant is unknown. The other
+        // variants can be decoded.
         let back = fit::<old::Line>(Schema::of::<grown::Line>());
         assert!(!back.is_readable);
         assert_eq!(told(&back), ["`Line.item`: missing there, needed here"]);
@@ -158,7 +163,7 @@ mod tests {
         let retyped = fit_of(fit::<changed::Order>(Schema::of::<old::Order>()));
         let says = "`Order.price`: u32 there, String here".to_owned();
         assert_eq!(retyped, (false, says));
-        // Orders without lines can be read.
+        // Orders without lines can be decoded.
         let missing = fit_of(fit::<needy::Order>(Schema::of::<old::Order>()));
         let says = "`Order.lines[].weight`: missing there, needed here".to_owned();
         assert_eq!(missing, (true, says));

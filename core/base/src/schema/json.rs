@@ -6,16 +6,16 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
 use super::content::{Content, Parts};
-use super::difference::Trouble;
+use super::difference::ResolveError;
 use super::shape::{Name, Primitive, Schema, Shape};
-use super::source::{Source, Whole};
+use super::source::{Source, Integer};
 use crate::text::is_unprintable;
 use crate::wire::DecodeError;
 
-/// The output that each input byte allows, in bytes. Names and empty values have no encoding, so
-/// a short value could otherwise expand without limit.
+/// The maximum number of output bytes per input byte. Names and empty values have no encoding, so a
+/// short value could otherwise expand without limit.
 const OUTPUT_PER_BYTE: usize = 256;
-/// The output that any value is allowed in addition, in bytes.
+/// The number of output bytes that every value is allowed in addition.
 const OUTPUT_FREE: usize = 64 << 10;
 /// The maximum output for one value, in bytes.
 const OUTPUT_MAX: usize = 128 << 20;
@@ -35,7 +35,7 @@ pub fn to_json(bytes: &[u8], schema: Option<&Schema>) -> String {
     converted.unwrap_or_else(|| format!(r#"{{"base64":"{}"}}"#, STANDARD.encode(bytes)))
 }
 
-fn convert(bytes: &[u8], schema: &Schema) -> Result<String, Trouble> {
+fn convert(bytes: &[u8], schema: &Schema) -> Result<String, ResolveError> {
     let allowed = bytes.len().saturating_mul(OUTPUT_PER_BYTE);
     let mut converter = Converter {
         source: Source::new(bytes, schema),
@@ -54,7 +54,7 @@ struct Converter<'a, 's> {
 }
 
 impl<'s> Converter<'_, 's> {
-    fn value(&mut self, shape: &'s Shape, depth: u32) -> Result<(), Trouble> {
+    fn value(&mut self, shape: &'s Shape, depth: u32) -> Result<(), ResolveError> {
         // `open` enforces the limits on depth and on the number of steps.
         let (content, inside) = self.source.open(shape, depth)?;
         // Each case has its own function, which keeps the frame of this recursive function small.
@@ -67,23 +67,23 @@ impl<'s> Converter<'_, 's> {
             Content::Parts(parts) => self.array(parts, inside),
             Content::Fields(names, shapes) => self.object(names, shapes, inside),
             Content::Enum(variants) => self.variant(variants, inside),
-            Content::Unknown => Err(Trouble::unknown()),
+            Content::Unknown => Err(ResolveError::unknown()),
         }
     }
 
-    fn option(&mut self, inner: &'s Shape, depth: u32) -> Result<(), Trouble> {
+    fn option(&mut self, inner: &'s Shape, depth: u32) -> Result<(), ResolveError> {
         match self.source.take()? {
             true => self.value(inner, depth),
             false => self.write("null"),
         }
     }
 
-    fn sequence(&mut self, item: &'s Shape, depth: u32) -> Result<(), Trouble> {
+    fn sequence(&mut self, item: &'s Shape, depth: u32) -> Result<(), ResolveError> {
         let len = self.source.take()?;
         self.array(Parts::Same(len, item), depth)
     }
 
-    fn array(&mut self, parts: Parts<'s>, depth: u32) -> Result<(), Trouble> {
+    fn array(&mut self, parts: Parts<'s>, depth: u32) -> Result<(), ResolveError> {
         self.output.push('[');
         for index in 0..parts.len() {
             self.separate(index);
@@ -92,7 +92,7 @@ impl<'s> Converter<'_, 's> {
         self.write("]")
     }
 
-    fn object(&mut self, names: &[Name], shapes: &'s [Shape], depth: u32) -> Result<(), Trouble> {
+    fn object(&mut self, names: &[Name], shapes: &'s [Shape], depth: u32) -> Result<(), ResolveError> {
         self.output.push('{');
         for (index, (name, shape)) in names.iter().zip(shapes).enumerate() {
             self.separate(index);
@@ -103,7 +103,7 @@ impl<'s> Converter<'_, 's> {
         self.write("}")
     }
 
-    fn map(&mut self, key: &'s Shape, value: &'s Shape, depth: u32) -> Result<(), Trouble> {
+    fn map(&mut self, key: &'s Shape, value: &'s Shape, depth: u32) -> Result<(), ResolveError> {
         let len: usize = self.source.take()?;
         let [open, before_key, after_key, after_value, close] = self.map_syntax(key, depth);
         self.output.push_str(open);
@@ -129,7 +129,7 @@ impl<'s> Converter<'_, 's> {
         }
     }
 
-    fn variant(&mut self, variants: &'s [(Name, Shape)], depth: u32) -> Result<(), Trouble> {
+    fn variant(&mut self, variants: &'s [(Name, Shape)], depth: u32) -> Result<(), ResolveError> {
         let variant = self.source.variant(variants)?;
         let Some(content) = variant.content else {
             return self.string(variant.name);
@@ -141,7 +141,7 @@ impl<'s> Converter<'_, 's> {
         self.write("}")
     }
 
-    fn id(&mut self) -> Result<(), Trouble> {
+    fn id(&mut self) -> Result<(), ResolveError> {
         let id: [u8; 32] = self.source.take()?;
         self.output.push('"');
         for byte in id {
@@ -150,7 +150,7 @@ impl<'s> Converter<'_, 's> {
         self.write("\"")
     }
 
-    fn primitive(&mut self, primitive: Primitive) -> Result<(), Trouble> {
+    fn primitive(&mut self, primitive: Primitive) -> Result<(), ResolveError> {
         match primitive {
             Primitive::Unit => self.write("null"),
             Primitive::Bool => {
@@ -178,19 +178,19 @@ impl<'s> Converter<'_, 's> {
                 self.write(format_args!("\"{}\"", STANDARD.encode(value)))
             }
             integer => match self.source.whole_number(integer)? {
-                Some(Whole::Natural(value)) => self.write(value),
-                Some(Whole::Negative(value)) => self.write(value),
-                None => Err(Trouble::unknown()),
+                Some(Integer::NonNegative(value)) => self.write(value),
+                Some(Integer::Negative(value)) => self.write(value),
+                None => Err(ResolveError::unknown()),
             },
         }
     }
 
-    fn float(&mut self, value: impl fmt::Debug, is_finite: bool) -> Result<(), Trouble> {
+    fn float(&mut self, value: impl fmt::Debug, is_finite: bool) -> Result<(), ResolveError> {
         let quote = if is_finite { "" } else { "\"" };
         self.write(format_args!("{quote}{value:?}{quote}"))
     }
 
-    fn string(&mut self, text: &str) -> Result<(), Trouble> {
+    fn string(&mut self, text: &str) -> Result<(), ResolveError> {
         self.output.push('"');
         for char in text.chars() {
             match char {
@@ -214,10 +214,10 @@ impl<'s> Converter<'_, 's> {
     }
 
     /// Appends `text` and checks the size limit. Every value ends with a call of this method.
-    fn write(&mut self, text: impl fmt::Display) -> Result<(), Trouble> {
+    fn write(&mut self, text: impl fmt::Display) -> Result<(), ResolveError> {
         match write!(self.output, "{text}") {
             Ok(()) if self.output.len() <= self.output_max => Ok(()),
-            _ => Err(Trouble::malformed(DecodeError::Unbounded)),
+            _ => Err(ResolveError::malformed(DecodeError::Unbounded)),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What was found out about each type, once for the whole program.
+//! A process-wide cache of schemas, and encoding functions that check round trips.
 
 use std::any::TypeId;
 use std::cell::Cell;
@@ -19,28 +19,29 @@ use super::tracer::{self, Traced};
 use crate::sync::IgnorePoison;
 use crate::wire::{self, DecodeError, EncodeError};
 
-/// So many values of each type are read back before they go anywhere.
+/// The number of initial values of each type that are decoded again before they are sent.
 const READ_BACK_FIRST: u32 = 8;
 
-/// The types that a thread remembers without asking the others.
+/// The number of slots in the thread-local cache.
 const RECENT: usize = 16;
 
-/// What is known of a type.
+/// The cached information about one type.
 struct Known {
     schema: Schema,
-    /// A variant that is read as another one.
+    /// A variant that would be decoded as a different variant.
     shifted: Option<Shifted>,
-    /// Values that were invented came back as others, so each one is compared.
+    /// Whether a traced value failed to round-trip, so that every value must be compared after
+    /// decoding.
     is_flawed: bool,
-    /// A value could not be read again, so each one is read back.
+    /// Whether a value failed to decode, so that every value must be decoded again.
     is_doubtful: AtomicBool,
-    /// How many more values are read back in any case.
+    /// The remaining number of values that are decoded again unconditionally.
     to_read_back: AtomicU32,
-    /// The fields that are filled where they are missing, once somebody has asked.
+    /// The fields that have defaults, computed on first use.
     filled: OnceLock<Vec<Field>>,
 }
 
-/// A type that was asked for.
+/// A slot of the thread-local cache.
 type Recent = Option<(TypeId, &'static Known)>;
 
 static ALL: RwLock<BTreeMap<TypeId, &'static Known>> = RwLock::new(BTreeMap::new());
@@ -49,7 +50,7 @@ thread_local! {
     static LATEST: [Cell<Recent>; RECENT] = const { [const { Cell::new(None) }; RECENT] };
 }
 
-/// Gives the number that a [`TypeId`] is hashed by.
+/// A hasher that extracts the hash value of a [`TypeId`].
 #[derive(Default)]
 struct Low(u64);
 
@@ -70,16 +71,20 @@ impl Hasher for Low {
 }
 
 impl Schema {
-    /// The schema of `T`: a pure function of its `Serialize` and `Deserialize`. Takes some microseconds for each variant of an
-    /// enum when it is asked for the first time, and some nanoseconds from then on.
+    /// Returns the schema of `T`, which depends only on its `Serialize` and `Deserialize`
+    /// implementations.
+    ///
+    /// The first call for a type takes a few microseconds per enum variant. Later calls return a
+    /// cached result in a few nanoseconds.
     #[must_use]
     pub fn of<T: Serialize + DeserializeOwned + 'static>() -> &'static Self {
         &known::<T>().schema
     }
 }
 
-/// The fields of the [schema](Schema::of) of `T` that it fills where they are missing. Asked for the first time it takes some
-/// microseconds for each field.
+/// Returns the fields in the [schema](Schema::of) of `T` that have defaults.
+///
+/// The first call for a type takes a few microseconds per field.
 pub fn filled<T: Serialize + DeserializeOwned + 'static>() -> &'static [Field] {
     let known = known::<T>();
     known
@@ -87,19 +92,19 @@ pub fn filled<T: Serialize + DeserializeOwned + 'static>() -> &'static [Field] {
         .get_or_init(|| filled::find::<T>(&known.schema))
 }
 
-/// What others have to know of a type to write for it.
+/// The information that a peer requires to encode values for a type.
 #[derive(Clone, Copy, Debug)]
 pub struct TypeInfo {
     /// The schema of the type.
     #[doc(hidden)]
     pub schema: &'static Schema,
-    /// Gives the fields that it fills.
+    /// Returns the fields that have defaults.
     #[doc(hidden)]
     pub filled: fn() -> &'static [Field],
 }
 
 impl TypeInfo {
-    /// That of `T`.
+    /// Returns the information for `T`.
     #[must_use]
     pub fn of<T: Serialize + DeserializeOwned + 'static>() -> Self {
         Self {
@@ -126,14 +131,15 @@ fn known<T: Serialize + DeserializeOwned + 'static>() -> &'static Known {
     }
 }
 
-/// What is known of a type, from all threads. It is kept for ever: there are no more than the program has types.
+/// Looks up a type in the global cache. Entries are never freed, because a binary has a fixed
+/// number of types.
 fn look_up(id: TypeId, find_out: fn() -> Known) -> &'static Known {
     let all = ALL.read().ignore_poison();
     if let Some(known) = all.get(&id) {
         return known;
     }
     drop(all);
-    // Another thread may do the same at this moment, and comes to the same.
+    // Another thread may trace the same type concurrently, with the same result.
     let known = find_out();
     let mut all = ALL.write().ignore_poison();
     all.entry(id).or_insert_with(|| Box::leak(Box::new(known)))
@@ -146,7 +152,7 @@ fn find_out<T: Serialize + DeserializeOwned + 'static>() -> Known {
         shifted,
     } = tracer::trace::<T>(|value| {
         let mut encoded = BytesMut::new();
-        // What cannot be encoded is refused each time.
+        // A value that cannot be encoded is always rejected, so it requires no round-trip check.
         encode_checked(value, &mut encoded).is_err() || read_back::<T>(&encoded, true).is_ok()
     });
     Known {
@@ -159,11 +165,14 @@ fn find_out<T: Serialize + DeserializeOwned + 'static>() -> Known {
     }
 }
 
-/// Appends the encoding of `value` to `out`, where it can be read again.
+/// Appends the encoding of `value` to `out`.
+///
+/// The first values of each type are decoded again as a check. If a type has failed that check, all
+/// of its values are checked.
 ///
 /// # Errors
-/// [`EncodeError`], which names the attribute of serde's that the format cannot carry. `out` then ends with a part of the
-/// encoding, which the caller cuts off.
+/// Returns an [`EncodeError`] that names the unsupported serde attribute. `out` may then end with a
+/// partial encoding, which the caller must truncate.
 #[inline]
 pub fn encode_into<T: Serialize + DeserializeOwned + 'static>(
     value: &T,
@@ -178,12 +187,12 @@ pub fn encode_into<T: Serialize + DeserializeOwned + 'static>(
     Ok(())
 }
 
-/// Appends the encoding of `value` to `out`, where the type reads it again. Each value is read back.
+/// Appends the encoding of `value` to `out`, and always checks that `T` can decode it.
 ///
-/// So whoever writes what others must not refuse has not been refused itself.
+/// Use this function for values that receivers must not reject.
 ///
 /// # Errors
-/// As [`encode_into`].
+/// Fails like [`encode_into`], and also if the encoding cannot be decoded.
 #[inline]
 pub fn encode_readable<T: Serialize + DeserializeOwned + 'static>(
     value: &T,
@@ -197,12 +206,13 @@ pub fn encode_readable<T: Serialize + DeserializeOwned + 'static>(
     }
 }
 
-/// Appends the encoding of `value` to `out`, where the value that is read from it has the same one. Each value is read back.
+/// Appends the encoding of `value` to `out`, and always checks that decoding and re-encoding it
+/// produces the same bytes.
 ///
-/// So where some keep the value and others its encoding, all keep the same.
+/// This keeps replicas that store the value consistent with replicas that store its encoding.
 ///
 /// # Errors
-/// As [`encode_into`].
+/// Fails like [`encode_into`], and also if the value does not round-trip exactly.
 pub fn encode_exactly<T: Serialize + DeserializeOwned + 'static>(
     value: &T,
     out: &mut BytesMut,
@@ -222,7 +232,7 @@ pub fn encode_exactly<T: Serialize + DeserializeOwned + 'static>(
 impl Known {
     #[cold]
     fn look_at<T: Serialize + DeserializeOwned>(&self, encoded: &[u8]) -> Result<(), EncodeError> {
-        // Two threads may take the same number: then one value more is read back.
+        // The decrement is not atomic. A race only causes one additional value to be checked.
         let left = self.to_read_back.load(Ordering::Relaxed);
         self.to_read_back
             .store(left.saturating_sub(1), Ordering::Relaxed);
@@ -232,7 +242,7 @@ impl Known {
         })
     }
 
-    /// Why a value does not come back.
+    /// Returns the most specific error for a value that does not round-trip.
     fn explain(&self, error: Option<DecodeError>) -> EncodeError {
         let of = self.schema.name().unwrap_or("the value").into();
         match (self.shifted, error) {
@@ -254,10 +264,10 @@ fn encode_checked<T: Serialize>(value: &T, out: &mut BytesMut) -> Result<(), Enc
     wire::encode_into(&checked, out).map_err(|error| reason.get().map_or(error, EncodeError::from))
 }
 
-/// Decodes a value, and looks whether it is still the same where that `is_compared`.
+/// Decodes a value. If `is_compared` is true, also checks that it has the same encoding again.
 ///
 /// # Errors
-/// Where it cannot be decoded, or is another one: then there is no error of the codec's.
+/// Returns the decoding error, or `Err(None)` if the value has changed.
 fn read_back<T: Serialize + DeserializeOwned>(
     encoded: &[u8],
     is_compared: bool,
@@ -273,8 +283,8 @@ fn read_back<T: Serialize + DeserializeOwned>(
     Ok(())
 }
 
-/// Whether two encodings of one type are of the same value, where one has come of the other. The entries of a map that hashes may
-/// have changed their places.
+/// Returns whether an encoding and its re-encoding represent the same value. The order of the bytes
+/// is ignored, because a hash map may reorder its entries.
 pub fn is_same(one: &[u8], other: &[u8]) -> bool {
     let sorted = |bytes: &[u8]| {
         let mut bytes = bytes.to_vec();
@@ -285,7 +295,7 @@ pub fn is_same(one: &[u8], other: &[u8]) -> bool {
 }
 
 impl Schema {
-    /// Whether the type asks the data what they are, which these do not say.
+    /// Returns whether the type requires a self-describing format, which the wire format is not.
     fn is_self_describing(&self) -> bool {
         fn asks(shape: &Shape) -> bool {
             matches!(shape, Shape::Primitive(Primitive::Any | Primitive::Ignored))

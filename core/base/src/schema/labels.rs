@@ -1,7 +1,8 @@
-//! What fields and variants are called in the encoding.
+//! Determines the serialized names of fields and variants.
 //!
-//! `Deserialize` tells the names that a type reads, aliases among them, and not which belong together. `Serialize` tells
-//! what it writes. So each value that the [tracer](super::tracer) invents is written again, and the names are noted.
+//! `Deserialize` lists all names that a type accepts, including aliases, but not which of them
+//! refer to the same field. `Serialize` reveals the canonical names. Each value that the
+//! [tracer](super::tracer) generates is therefore serialized to record its names.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,22 +16,23 @@ use serde::ser::{
 use super::shape::{Body, Name, Shape, Type};
 use super::tracer::Node;
 
-/// The names in one body of a named type: a struct has one, an enum one for each variant.
+/// The names in one body of a named type. A struct has one body, and an enum has one per variant.
 #[derive(Debug, Default)]
 struct Label {
     variant: Option<&'static str>,
     fields: Vec<&'static str>,
 }
 
-/// The names that were found out so far.
+/// The names that have been recorded so far.
 #[derive(Debug, Default)]
 pub(super) struct Labels {
     bodies: BTreeMap<(usize, usize), Label>,
-    /// A variant that comes after one that is skipped, and the enum.
+    /// A variant that follows a skipped variant, if one was found.
     shifted: Option<Shifted>,
 }
 
-/// A variant that is written with another number than it is read by, since one before it has `#[serde(skip)]`.
+/// A variant that is serialized and deserialized with different indexes, because an earlier variant
+/// has `#[serde(skip)]`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Shifted {
     pub(super) of: &'static str,
@@ -38,8 +40,8 @@ pub(super) struct Shifted {
 }
 
 impl Labels {
-    /// Notes the names in a value that was read as `root`.
-    pub(super) fn note<T: Serialize>(&mut self, value: &T, root: &Shape, nodes: &[Node]) {
+    /// Records the names in a value that was traced as `root`.
+    pub(super) fn record<T: Serialize>(&mut self, value: &T, root: &Shape, nodes: &[Node]) {
         let found = RefCell::new(std::mem::take(self));
         let writer = Writer {
             shape: root,
@@ -48,17 +50,17 @@ impl Labels {
                 found: &found,
             },
         };
-        // What cannot be written has no names.
+        // A serialization error only leaves some names unrecorded.
         let _ = value.serialize(writer);
         *self = found.into_inner();
     }
 
-    /// A variant that is read as another one, if there is any.
+    /// Returns a variant that would be decoded as a different variant, if there is one.
     pub(super) const fn shifted(&self) -> Option<Shifted> {
         self.shifted
     }
 
-    /// The named types, by the names that are written.
+    /// Converts the traced nodes to named types, using the serialized names.
     pub(super) fn apply(&self, nodes: Vec<Node>) -> Vec<Type> {
         let types = nodes.into_iter().enumerate();
         types.map(|(at, node)| self.name(at, node)).collect()
@@ -88,7 +90,8 @@ impl Labels {
         .compact()
     }
 
-    /// The names of an enum's variants, of which `names` are read, aliases among them.
+    /// Returns the serialized names of an enum's variants. `names` lists the accepted names,
+    /// including aliases.
     fn variants(
         &self,
         at: usize,
@@ -97,7 +100,7 @@ impl Labels {
         let written = move |body| self.bodies.get(&(at, body)).and_then(|label| label.variant);
         let has_aliases = (0..names.len()).any(|i| written(i).is_some_and(|name| name != names[i]));
         let len = if has_aliases {
-            // The aliases stand for no variants of their own.
+            // Aliases are not separate variants.
             let last = (0..names.len()).rfind(|&i| written(i).is_some());
             last.map_or(0, |last| last + 1)
         } else {
@@ -110,14 +113,14 @@ impl Labels {
     }
 }
 
-/// Where names are noted.
+/// The traced nodes, and the labels recorded for them.
 #[derive(Clone, Copy)]
 struct Notes<'a> {
     nodes: &'a [Node],
     found: &'a RefCell<Labels>,
 }
 
-/// Walks along a value and the shape that it was read as.
+/// A serializer that traverses a value together with its traced shape.
 #[derive(Clone, Copy)]
 struct Writer<'a> {
     shape: &'a Shape,
@@ -131,7 +134,7 @@ impl<'a> Writer<'a> {
         Self { shape, ..self }
     }
 
-    /// What is in this place, where it is a struct.
+    /// Returns the indexes and the shape of the struct body at this position.
     fn body(self) -> (Option<(usize, usize)>, &'a Shape) {
         match self.shape {
             Shape::Type(at) => match self.notes.nodes.get(*at) {
@@ -142,7 +145,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// What is in a variant.
+    /// Records the name of a variant, and returns the indexes and the shape of its body.
     fn variant(self, index: u32, name: &'static str) -> (Option<(usize, usize)>, &'a Shape) {
         let Shape::Type(at) = self.shape else {
             return (None, NOWHERE);
@@ -152,7 +155,7 @@ impl<'a> Writer<'a> {
         };
         let mut found = self.notes.found.borrow_mut();
         let read_by = node.variants.unwrap_or_default();
-        // Each variant has a name at least, so that aliases only move it up.
+        // Each variant has at least one name, so aliases can only move a name to a later position.
         if read_by.iter().position(|it| *it == name) < Some(index) {
             let of = node.name;
             found.shifted = Some(Shifted { of, variant: name });
@@ -165,12 +168,12 @@ impl<'a> Writer<'a> {
         (Some(place), body)
     }
 
-    fn parts(self, (place, shape): (Option<(usize, usize)>, &'a Shape)) -> Parts<'a> {
+    fn parts(self, (place, shape): (Option<(usize, usize)>, &'a Shape)) -> FieldRecorder<'a> {
         let shapes = match shape {
             Shape::Tuple(_, shapes) | Shape::Fields(_, shapes) => shapes,
             _ => &[][..],
         };
-        Parts {
+        FieldRecorder {
             writer: self,
             place,
             shapes,
@@ -186,22 +189,22 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// The parts of a struct or tuple, one after the other.
-struct Parts<'a> {
+/// Records the fields of a struct or the elements of a tuple.
+struct FieldRecorder<'a> {
     writer: Writer<'a>,
     place: Option<(usize, usize)>,
     shapes: &'a [Shape],
     names: Vec<&'static str>,
 }
 
-impl Parts<'_> {
+impl FieldRecorder<'_> {
     fn part<T: Serialize + ?Sized>(&mut self, name: &'static str, value: &T) -> Result<(), Error> {
         let shape = self.shapes.get(self.names.len()).unwrap_or(NOWHERE);
         self.names.push(name);
         value.serialize(self.writer.at(shape))
     }
 
-    fn note(self) {
+    fn record(self) {
         if let Some(place) = self.place {
             let mut found = self.writer.notes.found.borrow_mut();
             let label = found.bodies.entry(place).or_default();
@@ -212,7 +215,7 @@ impl Parts<'_> {
     }
 }
 
-/// The elements of a sequence or map, each with the same shape.
+/// Visits the elements of a sequence or map, which all have the same shape.
 struct Elements<'a> {
     writer: Writer<'a>,
     key: &'a Shape,
@@ -231,12 +234,12 @@ impl<'a> Serializer for Writer<'a> {
     type Ok = ();
     type Error = Error;
     type SerializeSeq = Elements<'a>;
-    type SerializeTuple = Parts<'a>;
-    type SerializeTupleStruct = Parts<'a>;
-    type SerializeTupleVariant = Parts<'a>;
+    type SerializeTuple = FieldRecorder<'a>;
+    type SerializeTupleStruct = FieldRecorder<'a>;
+    type SerializeTupleVariant = FieldRecorder<'a>;
     type SerializeMap = Elements<'a>;
-    type SerializeStruct = Parts<'a>;
-    type SerializeStructVariant = Parts<'a>;
+    type SerializeStruct = FieldRecorder<'a>;
+    type SerializeStructVariant = FieldRecorder<'a>;
 
     plain! {
         serialize_bool(bool) serialize_i8(i8) serialize_i16(i16) serialize_i32(i32) serialize_i64(i64) serialize_i128(i128)
@@ -316,11 +319,11 @@ impl<'a> Serializer for Writer<'a> {
         })
     }
 
-    fn serialize_tuple(self, _: usize) -> Result<Parts<'a>, Error> {
+    fn serialize_tuple(self, _: usize) -> Result<FieldRecorder<'a>, Error> {
         Ok(self.parts((None, self.shape)))
     }
 
-    fn serialize_tuple_struct(self, _: &'static str, _: usize) -> Result<Parts<'a>, Error> {
+    fn serialize_tuple_struct(self, _: &'static str, _: usize) -> Result<FieldRecorder<'a>, Error> {
         Ok(self.parts(self.body()))
     }
 
@@ -330,11 +333,11 @@ impl<'a> Serializer for Writer<'a> {
         index: u32,
         name: &'static str,
         _: usize,
-    ) -> Result<Parts<'a>, Error> {
+    ) -> Result<FieldRecorder<'a>, Error> {
         Ok(self.parts(self.variant(index, name)))
     }
 
-    fn serialize_struct(self, _: &'static str, _: usize) -> Result<Parts<'a>, Error> {
+    fn serialize_struct(self, _: &'static str, _: usize) -> Result<FieldRecorder<'a>, Error> {
         Ok(self.parts(self.body()))
     }
 
@@ -344,15 +347,15 @@ impl<'a> Serializer for Writer<'a> {
         index: u32,
         name: &'static str,
         _: usize,
-    ) -> Result<Parts<'a>, Error> {
+    ) -> Result<FieldRecorder<'a>, Error> {
         Ok(self.parts(self.variant(index, name)))
     }
 }
 
-/// The parts of something that has no names.
+/// Implements the serializer traits for compound values with unnamed fields.
 macro_rules! unnamed {
     ($($trait:ident $method:ident)*) => {$(
-        impl $trait for Parts<'_> {
+        impl $trait for FieldRecorder<'_> {
             type Ok = ();
             type Error = Error;
 
@@ -375,7 +378,7 @@ unnamed! {
 
 macro_rules! named {
     ($($trait:ident)*) => {$(
-        impl $trait for Parts<'_> {
+        impl $trait for FieldRecorder<'_> {
             type Ok = ();
             type Error = Error;
 
@@ -387,14 +390,14 @@ macro_rules! named {
                 self.part(name, value)
             }
 
-            /// It has its place all the same, in values that have it.
+            /// A skipped field still has a position, which other values of the type use.
             fn skip_field(&mut self, name: &'static str) -> Result<(), Error> {
                 self.names.push(name);
                 Ok(())
             }
 
             fn end(self) -> Result<(), Error> {
-                self.note();
+                self.record();
                 Ok(())
             }
         }

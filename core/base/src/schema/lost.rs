@@ -1,12 +1,12 @@
-//! What a value has lost on its way through another type and back.
+//! Detects data loss in a round trip through another schema.
 
 use super::content::{Content, Parts};
-use super::difference::{Difference, Step, Trouble};
+use super::difference::{Difference, Step, ResolveError};
 use super::shape::{Name, Schema, Shape};
 use super::source::Source;
 
-/// The first place where two values of the same schema are not the same: one that went to a type of another schema, and what came
-/// back. `None` where they are equal.
+/// Compares a value before (`sent`) and after (`back`) a round trip through another schema. Returns
+/// the first difference, or `None` if the values are equal.
 pub fn lost(schema: &Schema, sent: &[u8], back: &[u8]) -> Option<Difference> {
     let mut pair = Pair {
         sent: Source::new(sent, schema),
@@ -15,23 +15,23 @@ pub fn lost(schema: &Schema, sent: &[u8], back: &[u8]) -> Option<Difference> {
     };
     let found = pair.compare(&schema.root, 0).ok()??;
     let steps = pair.steps.into_iter().rev();
-    let trouble = Trouble::differs("unknown", schema.describe(found));
+    let trouble = ResolveError::differs("unknown", schema.describe(found));
     steps
-        .fold(trouble, Trouble::within)
+        .fold(trouble, ResolveError::within)
         .difference(schema.path_root())
 }
 
-/// Both values, at the same place.
+/// Two encoded values that are read in lockstep.
 struct Pair<'a, 's> {
     sent: Source<'a, 's>,
     back: Source<'a, 's>,
-    /// The way to the place.
+    /// The path to the current position.
     steps: Vec<Step>,
 }
 
 impl<'s> Pair<'_, 's> {
-    /// The first place inside that is not the same.
-    fn compare(&mut self, shape: &'s Shape, depth: u32) -> Result<Option<&'s Shape>, Trouble> {
+    /// Returns the shape of the first nested value that differs.
+    fn compare(&mut self, shape: &'s Shape, depth: u32) -> Result<Option<&'s Shape>, ResolveError> {
         let (content, inside) = self.sent.open(shape, depth)?;
         // Each case has its own function, which keeps the frame of this recursive function small.
         match content {
@@ -52,7 +52,7 @@ impl<'s> Pair<'_, 's> {
         whole: &'s Shape,
         inner: &'s Shape,
         depth: u32,
-    ) -> Result<Option<&'s Shape>, Trouble> {
+    ) -> Result<Option<&'s Shape>, ResolveError> {
         match (self.sent.take::<bool>()?, self.back.take::<bool>()?) {
             (true, true) => self.compare(inner, depth),
             (sent, back) => Ok((sent != back).then_some(whole)),
@@ -64,10 +64,10 @@ impl<'s> Pair<'_, 's> {
         parts: Parts<'s>,
         names: Option<&[Name]>,
         depth: u32,
-    ) -> Result<Option<&'s Shape>, Trouble> {
+    ) -> Result<Option<&'s Shape>, ResolveError> {
         for part in 0..parts.len() {
             let step = names.map_or(Step::Part(part), |names| Step::Field(names[part].clone()));
-            if let Some(found) = self.inside(step, parts.get(part), depth)? {
+            if let Some(found) = self.compare_child(step, parts.get(part), depth)? {
                 return Ok(Some(found));
             }
         }
@@ -79,14 +79,14 @@ impl<'s> Pair<'_, 's> {
         whole: &'s Shape,
         variants: &'s [(Name, Shape)],
         depth: u32,
-    ) -> Result<Option<&'s Shape>, Trouble> {
+    ) -> Result<Option<&'s Shape>, ResolveError> {
         let variant = self.sent.variant(variants)?;
         if self.back.variant(variants)?.name != variant.name {
             return Ok(Some(whole));
         }
         let step = Step::Variant(variant.name.clone());
         match variant.content {
-            Some(inner) => self.inside(step, inner, depth),
+            Some(inner) => self.compare_child(step, inner, depth),
             None => Ok(None),
         }
     }
@@ -95,7 +95,7 @@ impl<'s> Pair<'_, 's> {
         &mut self,
         shape: &'s Shape,
         depth: u32,
-    ) -> Result<Option<&'s Shape>, Trouble> {
+    ) -> Result<Option<&'s Shape>, ResolveError> {
         let (sent, back) = (self.sent.rest, self.back.rest);
         self.sent.place(shape, depth).pass_over()?;
         self.back.place(shape, depth).pass_over()?;
@@ -104,13 +104,13 @@ impl<'s> Pair<'_, 's> {
         Ok((sent != back).then_some(shape))
     }
 
-    /// The same one step further inside; where something is found, the step stays.
-    fn inside(
+    /// Compares a child value. If it differs, `step` remains on the path.
+    fn compare_child(
         &mut self,
         step: Step,
         shape: &'s Shape,
         depth: u32,
-    ) -> Result<Option<&'s Shape>, Trouble> {
+    ) -> Result<Option<&'s Shape>, ResolveError> {
         self.steps.push(step);
         let found = self.compare(shape, depth)?;
         if found.is_none() {
@@ -119,13 +119,13 @@ impl<'s> Pair<'_, 's> {
         Ok(found)
     }
 
-    /// Compares elements, each of which has these shapes one after the other.
+    /// Compares a sequence or a map, each of whose elements consists of `shapes`.
     fn compare_all(
         &mut self,
         whole: &'s Shape,
         shapes: &[&'s Shape],
         depth: u32,
-    ) -> Result<Option<&'s Shape>, Trouble> {
+    ) -> Result<Option<&'s Shape>, ResolveError> {
         let lens: (usize, usize) = (self.sent.take()?, self.back.take()?);
         if lens.0 != lens.1 {
             return Ok(Some(whole));
@@ -133,7 +133,7 @@ impl<'s> Pair<'_, 's> {
         for _ in 0..lens.0 {
             self.sent.spend(1)?;
             for shape in shapes {
-                if let Some(found) = self.inside(Step::Element, shape, depth)? {
+                if let Some(found) = self.compare_child(Step::Element, shape, depth)? {
                     return Ok(Some(found));
                 }
             }

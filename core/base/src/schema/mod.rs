@@ -1,40 +1,44 @@
-//! The shape of types: what an encoding holds, by the names that serde knows.
+//! Schemas, which describe the encoding of a type using its serde names.
 //!
-//! The encoding itself has no names in it. So each type has a [`Schema`], which travels beside the data: nodes with equal
-//! schemas read each other's data as they are, and others by the names of fields and variants.
+//! The encoding itself contains no names, so each type has a [`Schema`] that is sent alongside the
+//! data. Nodes with equal schemas decode each other's data directly. Nodes with different schemas
+//! match fields and variants by name.
 //!
-//! The schema is found by letting the type deserialize itself from a tracer, a deserializer that invents a value and notes what
-//! it is asked for. One value shows one variant of each enum, so the type is deserialized again and again, each time by way of a
-//! variant not seen yet. Recursion is cut where a type meets itself. A type may refuse the invented values (a text that must be an
-//! address, say): then other samples are tried, and if all are refused, what lies behind it stays *unknown*. Passes, depth and
-//! work are bounded; what lies beyond the bounds is unknown too. Each value that was invented is serialized again, which tells
-//! the names, and whether it comes back.
+//! A schema is derived by deserializing the type from a tracer, which is a deserializer that
+//! generates a value and records each request. One value covers only one variant of each enum, so
+//! tracing is repeated, each time with a variant that has not been visited. Recursion stops when a
+//! type contains itself. If a type rejects a generated value (for example, a string that must be an
+//! address), the tracer tries other samples. If the type rejects all samples, the shapes that
+//! follow remain *unknown*. The number of passes, the depth and the total work are bounded, and
+//! shapes beyond these limits are also unknown. Each generated value is serialized, which reveals
+//! the names and shows whether the value round-trips.
 //!
-//! Nothing of it depends on the compiler: where a type lives and what `type_name` says of it play no part, so two builds of one
-//! source agree.
+//! A schema does not depend on the compiler, on the module of a type or on `type_name`, so two
+//! builds of the same source have the same schemas.
 //!
-//! | file | what is in it |
+//! | Module | Purpose |
 //! | --- | --- |
-//! | `shape` | the schema as a value, its digest, and its bytes |
-//! | `tracer` | invents values of a type |
-//! | `labels` | what fields and variants are called |
-//! | `known` | the schema of each type, once for the whole program; encodes values that can be read again |
-//! | `checked` | notices what the format cannot carry |
-//! | `content` | what is in a place, whatever it is called |
-//! | `source` | bytes, and what their schema says of them |
-//! | `resolve` | reads a value by the schema of the type that has written it |
-//! | `recast` | writes a value as another type would have written it |
-//! | `examples` | values that show all of a schema |
-//! | `fit` | whether a type can read what another one writes |
-//! | `filled` | which fields a type fills by itself |
-//! | `common` | what two types have in common |
-//! | `lost` | what a value has lost on its way through another type |
-//! | `copy` | finds the end of a value among others |
-//! | `json` | converts a value to JSON |
-//! | `compare` | where two schemas are not the same |
-//! | `difference` | where that fails, and why |
+//! | `shape` | Defines the schema, its digest and its encoding |
+//! | `tracer` | Generates values of a type to discover its shape |
+//! | `labels` | Records the names of fields and variants |
+//! | `known` | Caches schemas and checks that values round-trip |
+//! | `checked` | Detects values that the format cannot represent |
+//! | `content` | Resolves named types and newtypes |
+//! | `source` | Reads encoded bytes according to their schema |
+//! | `resolve` | Decodes a value using the writer's schema |
+//! | `recast` | Transcodes a value to another schema |
+//! | `examples` | Generates values that cover a schema |
+//! | `fit` | Checks whether a type can decode another type's values |
+//! | `filled` | Finds the fields that have defaults |
+//! | `common` | Computes the fields that two schemas share |
+//! | `lost` | Detects data loss in a round trip through another schema |
+//! | `copy` | Finds the end of a value among concatenated values |
+//! | `json` | Converts a value to JSON |
+//! | `compare` | Finds the first difference between two schemas |
+//! | `difference` | Defines the errors that describe incompatibilities |
 
-/// Types for tests, each in a module of its own, so that names can repeat. Many are there for their schemas alone.
+/// Defines test types in separate modules, so that names can repeat. Many types are used only for
+/// their schemas.
 #[cfg(test)]
 macro_rules! types {
     ($($module:ident { $($item:item)* })*) => {$(
@@ -81,5 +85,5 @@ pub use recast::recast;
 pub use resolve::decode_as;
 pub use shape::{Name, SCHEMA_LEN_MAX, Schema};
 
-/// How many types deep a recursive shape is unfolded for its digest.
+/// The number of nested named types to which a recursive shape is unfolded for its digest.
 pub const UNFOLD_DEPTH: usize = 64;

@@ -1,23 +1,24 @@
-//! Bytes that one type has written, as another one would have written them.
+//! Transcodes an encoded value from one schema to another.
 
 use serde::Serialize;
 
 use super::content::{Content, Parts};
-use super::difference::{ReadError, Step, Trouble};
+use super::difference::{ReadError, Step, ResolveError};
 use super::shape::{Name, Primitive, Schema, Shape};
-use super::source::{Source, Variant, Whole};
+use super::source::{Source, Variant, Integer};
 use crate::wire;
 
-/// So many names are compared in the time of a step.
+/// The number of name comparisons that cost one step.
 const NAMES_PER_STEP: usize = 8;
 
-/// The value that `bytes` hold by the schema `from`, written by the schema `to`.
+/// Transcodes `bytes` from the schema `from` to the schema `to`.
 ///
-/// Fields and variants are found by name, and numbers may have another size where they fit. Fields that `to` does not have are left
-/// out, and options that `from` does not have are empty: a caller that must not lose anything reads the result back.
+/// Fields and variants are matched by name, and an integer may change its width if the value fits.
+/// Fields that `to` lacks are dropped, and optional fields that `from` lacks become `None`. To
+/// detect data loss, the caller must convert the result back and compare it.
 ///
 /// # Errors
-/// [`ReadError`], which names the place for which `to` has nothing.
+/// Returns a [`ReadError`] with the path of the value that `to` cannot represent.
 pub fn recast(bytes: &[u8], from: &Schema, to: &Schema) -> Result<Vec<u8>, ReadError> {
     let mut source = Source::new(bytes, from);
     let mut writer = Writer {
@@ -30,7 +31,7 @@ pub fn recast(bytes: &[u8], from: &Schema, to: &Schema) -> Result<Vec<u8>, ReadE
     Ok(writer.out)
 }
 
-/// What is written, and by which schema.
+/// The target schema and the output buffer.
 struct Writer<'s> {
     schema: &'s Schema,
     out: Vec<u8>,
@@ -38,18 +39,18 @@ struct Writer<'s> {
 
 impl<'t> Writer<'t> {
     fn put(&mut self, value: &(impl Serialize + ?Sized)) {
-        // Numbers and texts can always be encoded.
+        // Encoding a number or a string cannot fail.
         self.out.extend(wire::encode(value).unwrap_or_default());
     }
 
-    /// Writes the next value of `source`, which has the shape `from`, as one of the shape `to`.
+    /// Transcodes the next value of `source` from the shape `from` to the shape `to`.
     fn write<'s>(
         &mut self,
         source: &mut Source<'_, 's>,
         from: &'s Shape,
         to: &'t Shape,
         depth: u32,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), ResolveError> {
         let (there, here, depth) = self.open(source, from, to, depth)?;
         // Each case has its own function, which keeps the frame of this recursive function small.
         match (there, here) {
@@ -85,7 +86,7 @@ impl<'t> Writer<'t> {
         from: &'s Shape,
         to: &'t Shape,
         depth: u32,
-    ) -> Result<(Content<'s>, Content<'t>, u32), Trouble> {
+    ) -> Result<(Content<'s>, Content<'t>, u32), ResolveError> {
         let (there, there_depth) = source.open(from, depth)?;
         let (here, here_depth) = self.schema.content(to, depth)?;
         source.spend((here_depth - depth) as usize)?;
@@ -98,7 +99,7 @@ impl<'t> Writer<'t> {
         source: &mut Source<'_, '_>,
         (from, there): (&Shape, Content<'_>),
         (to, here): (&Shape, Content<'_>),
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), ResolveError> {
         match (there, here) {
             (Content::Primitive(there), Content::Primitive(here)) if there == here => {
                 let before = source.rest;
@@ -113,10 +114,10 @@ impl<'t> Writer<'t> {
                     return Ok(());
                 }
             }
-            (Content::Unknown, _) | (_, Content::Unknown) => return Err(Trouble::unknown()),
+            (Content::Unknown, _) | (_, Content::Unknown) => return Err(ResolveError::unknown()),
             _ => {}
         }
-        Err(Trouble::differs(
+        Err(ResolveError::differs(
             source.schema.describe(from),
             self.schema.describe(to),
         ))
@@ -129,7 +130,7 @@ impl<'t> Writer<'t> {
         source: &mut Source<'_, 's>,
         (from, there): (&'s Shape, Content<'s>),
         (to, here): (&'t Shape, Content<'t>),
-    ) -> Result<Option<(&'s Shape, &'t Shape)>, Trouble> {
+    ) -> Result<Option<(&'s Shape, &'t Shape)>, ResolveError> {
         let from = match there {
             Content::Option(inner) => source.take::<bool>()?.then_some(inner),
             Content::Primitive(Primitive::Unit) => None,
@@ -141,7 +142,7 @@ impl<'t> Writer<'t> {
                 Ok(from.map(|from| (from, inner)))
             }
             (Some(from), _) => Ok(Some((from, to))),
-            (None, _) => Err(Trouble::differs("nothing", self.schema.describe(to))),
+            (None, _) => Err(ResolveError::differs("nothing", self.schema.describe(to))),
         }
     }
 
@@ -151,7 +152,7 @@ impl<'t> Writer<'t> {
         source: &mut Source<'_, 's>,
         shapes: &[(&'s Shape, &'t Shape)],
         depth: u32,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), ResolveError> {
         let len: usize = source.take()?;
         self.put(&len);
         for _ in 0..len {
@@ -169,7 +170,7 @@ impl<'t> Writer<'t> {
         there: Parts<'s>,
         here: Parts<'t>,
         depth: u32,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), ResolveError> {
         for part in 0..there.len() {
             let written = self.write(source, there.get(part), here.get(part), depth);
             written.map_err(|trouble| trouble.within(Step::Part(part)))?;
@@ -183,7 +184,7 @@ impl<'t> Writer<'t> {
         there: &'s [(Name, Shape)],
         here: &'t [(Name, Shape)],
         depth: u32,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), ResolveError> {
         let there = source.variant(there)?;
         let written = match self.write_variant_index(source, there, here) {
             Ok(Some((from, to))) => self.write(source, from, to, depth),
@@ -198,36 +199,36 @@ impl<'t> Writer<'t> {
         source: &mut Source<'_, 's>,
         there: Variant<'s>,
         here: &'t [(Name, Shape)],
-    ) -> Result<Option<(&'s Shape, &'t Shape)>, Trouble> {
+    ) -> Result<Option<(&'s Shape, &'t Shape)>, ResolveError> {
         let index = here.iter().position(|(here, _)| here == there.name);
         source.spend(index.unwrap_or(here.len()) / NAMES_PER_STEP)?;
-        let index = index.ok_or_else(|| Trouble::differs("a variant", "unknown"))?;
+        let index = index.ok_or_else(|| ResolveError::differs("a variant", "unknown"))?;
         self.put(&index);
         match (there.content, Variant::new(&here[index]).content) {
-            (None, Some(to)) => Err(Trouble::differs(
-                "a variant alone",
+            (None, Some(to)) => Err(ResolveError::differs(
+                "a unit variant",
                 self.schema.describe(to),
             )),
-            (Some(from), None) => Err(Trouble::differs(
+            (Some(from), None) => Err(ResolveError::differs(
                 source.schema.describe(from),
-                "a variant alone",
+                "a unit variant",
             )),
             (from, to) => Ok(from.zip(to)),
         }
     }
 
-    /// Writes the fields that `to` has, in its order.
+    /// Writes the fields of `to` in their declaration order.
     fn write_fields<'s>(
         &mut self,
         source: &mut Source<'_, 's>,
         (names, shapes): (&'s [Name], &'s [Shape]),
         to: (&'t [Name], &'t [Shape]),
         depth: u32,
-    ) -> Result<(), Trouble> {
-        // Where the fields begin that were reached so far.
+    ) -> Result<(), ResolveError> {
+        // The start of each source field that has been reached so far.
         let mut begins = Vec::new();
         for (name, to) in to.0.iter().zip(to.1) {
-            // Mostly it is the next one.
+            // The matching field is usually the next one.
             let next = begins.len();
             let mut in_turn = (next..names.len()).chain(0..next).enumerate();
             let found = in_turn.find(|(_, at)| names[*at] == *name);
@@ -248,12 +249,12 @@ impl<'t> Writer<'t> {
                     begins.push(source.rest);
                     self.write(source, &shapes[at], to, depth)
                 }
-                // serde fills nothing else by itself.
+                // Options are the only fields that serde fills without an attribute.
                 None if matches!(to, Shape::Option(_)) => {
                     self.put(&false);
                     Ok(())
                 }
-                None => Err(Trouble::differs("missing", "needed")),
+                None => Err(ResolveError::differs("missing", "needed")),
             };
             written.map_err(|trouble| trouble.within(Step::Field(name.clone())))?;
         }
@@ -261,15 +262,15 @@ impl<'t> Writer<'t> {
         left.try_for_each(|shape| source.place(shape, depth).pass_over())
     }
 
-    /// Writes a number as one of this kind, where it fits.
-    fn put_number(&mut self, number: &Whole, kind: Primitive) -> bool {
+    /// Writes an integer as the primitive `kind`. Returns `false` if it is out of range.
+    fn put_number(&mut self, number: &Integer, kind: Primitive) -> bool {
         macro_rules! put {
             ($($kind:ident $type:ty),*) => {
                 match (kind, number) {
-                    $((Primitive::$kind, Whole::Negative(number)) => {
+                    $((Primitive::$kind, Integer::Negative(number)) => {
                         <$type>::try_from(*number).map(|it| self.put(&it)).is_ok()
                     }
-                    (Primitive::$kind, Whole::Natural(number)) => {
+                    (Primitive::$kind, Integer::NonNegative(number)) => {
                         <$type>::try_from(*number).map(|it| self.put(&it)).is_ok()
                     })*
                     _ => false,

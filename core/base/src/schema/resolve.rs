@@ -1,11 +1,12 @@
-//! Reads a value by the schema of the type that has written it.
+//! Decodes a value using the schema of the type that encoded it.
 //!
-//! The writer's schema makes the bytes describe themselves, so that serde's own rules decide, as they do with JSON: fields are
-//! found by name, unknown ones are passed over, missing ones are filled where the type says how. The way of Avro, where a
-//! writer's schema is resolved against a reader's (Apache Avro 1.11, "Schema Resolution").
+//! The writer's schema makes the bytes self-describing, so serde applies the same rules as for
+//! JSON. Fields are matched by name, unknown fields are skipped, and missing fields get their
+//! defaults. Avro resolves a writer's schema against a reader's schema in the same way (Apache Avro
+//! 1.11, "Schema Resolution").
 //!
-//! Other than in JSON, numbers are taken only where they keep their value, options keep their levels, and keys of maps may be of
-//! any type.
+//! Unlike in JSON, numbers are converted only without loss, nested options retain their levels, and
+//! map keys may have any type.
 
 use std::marker::PhantomData;
 
@@ -17,21 +18,23 @@ use serde::de::{
 };
 
 use super::content::{Content, Parts};
-use super::difference::{ReadError, Step, Trouble};
+use super::difference::{ReadError, Step, ResolveError};
 use super::shape::{Name, Primitive, Schema, Shape};
-use super::source::{STEPS_PER_BYTE, Source, Variant, Whole};
+use super::source::{STEPS_PER_BYTE, Source, Variant, Integer};
 use crate::wire::{DEPTH_MAX, DecodeError};
 
-/// The value of type `T` that `bytes` hold, which a type of the schema `writer` has written. All of them are read.
+/// Decodes a `T` from `bytes`, which were encoded with the schema `writer`. All bytes must be
+/// consumed.
 ///
 /// # Errors
-/// [`ReadError`], which names the place.
+/// Returns a [`ReadError`] if the types are incompatible for this value, if `T` rejects the value,
+/// or if the bytes are malformed.
 pub fn decode_as<T: DeserializeOwned>(bytes: &[u8], writer: &Schema) -> Result<T, ReadError> {
     let value = Source::new(bytes, writer).read_all(PhantomData::<T>);
     value.map_err(|trouble| trouble.told(writer.path_root()))
 }
 
-/// One value in the bytes: the next one.
+/// A deserializer for the next value in the input.
 pub(super) struct Place<'a, 'de, 's> {
     source: &'a mut Source<'de, 's>,
     shape: &'s Shape,
@@ -39,41 +42,43 @@ pub(super) struct Place<'a, 'de, 's> {
 }
 
 impl<'de, 's> Place<'_, 'de, 's> {
-    /// What is here; from now on the place is as deep as what is inside.
+    /// Returns the content of the shape, and advances the depth to that of its children.
     #[inline]
-    fn open(&mut self) -> Result<Content<'s>, Trouble> {
+    fn open(&mut self) -> Result<Content<'s>, ResolveError> {
         let (content, depth) = self.source.open(self.shape, self.depth)?;
         self.depth = depth;
         Ok(content)
     }
 
-    /// The same, without the options that it is in.
+    /// Returns the content like [`open`](Self::open), after unwrapping any options. Fails for
+    /// `None`.
     #[inline]
-    fn open_options(&mut self, asked: &'static str) -> Result<Content<'s>, Trouble> {
+    fn open_options(&mut self, asked: &'static str) -> Result<Content<'s>, ResolveError> {
         loop {
             match self.open()? {
                 Content::Option(inner) => self.shape = inner,
                 content => return Ok(content),
             }
             if !self.source.take::<bool>()? {
-                return Err(Trouble::differs("nothing", asked));
+                return Err(ResolveError::differs("nothing", asked));
             }
         }
     }
 
-    /// Notes that the value alone tells whether this can be read: by its length, its keys or its text.
-    fn depends(&self, here: &dyn Expected) -> Result<(), Trouble> {
+    /// Fails during a compatibility check, because decoding depends on the length, keys or string
+    /// of the individual value.
+    fn depends(&self, here: &dyn Expected) -> Result<(), ResolveError> {
         match self.source.compares_types {
             false => Ok(()),
             true => {
                 let there = self.source.schema.describe(self.shape);
-                Err(Trouble::differs(there, here.to_string()).of_value())
+                Err(ResolveError::differs(there, here.to_string()).of_value())
             }
         }
     }
 
-    /// Goes on behind the value.
-    pub(super) fn pass_over(mut self) -> Result<(), Trouble> {
+    /// Skips the value.
+    pub(super) fn pass_over(mut self) -> Result<(), ResolveError> {
         let content = self.open()?;
         let depth = self.depth;
         let source = self.source;
@@ -96,16 +101,16 @@ impl<'de, 's> Place<'_, 'de, 's> {
                 Some(shape) => source.place(shape, depth).pass_over(),
                 None => Ok(()),
             },
-            Content::Unknown => Err(Trouble::unknown()),
+            Content::Unknown => Err(ResolveError::unknown()),
         }
     }
 
-    /// Shows what is here, as a format does that says so itself.
-    fn show<V: Visitor<'de>>(
+    /// Passes the value to `visitor`, as a self-describing format would.
+    fn visit<V: Visitor<'de>>(
         mut self,
         visitor: V,
         asked: &'static str,
-    ) -> Result<V::Value, Trouble> {
+    ) -> Result<V::Value, ResolveError> {
         let content = self.open()?;
         self.show_content(content, visitor, asked)
     }
@@ -115,7 +120,7 @@ impl<'de, 's> Place<'_, 'de, 's> {
         content: Content<'s>,
         visitor: V,
         asked: &'static str,
-    ) -> Result<V::Value, Trouble> {
+    ) -> Result<V::Value, ResolveError> {
         let Self {
             source,
             shape,
@@ -126,9 +131,9 @@ impl<'de, 's> Place<'_, 'de, 's> {
         let shown = match content {
             Content::Primitive(primitive) => source.show_primitive(primitive, visitor),
             Content::Option(inner) => match source.take()? {
-                true => return source.place(inner, depth).show(visitor, asked),
+                true => return source.place(inner, depth).visit(visitor, asked),
                 false => {
-                    let shown: Result<_, Trouble> = visitor.visit_unit();
+                    let shown: Result<_, ResolveError> = visitor.visit_unit();
                     return shown.map_err(|it| it.named(|| "nothing".to_owned(), asked, false));
                 }
             },
@@ -155,17 +160,17 @@ impl<'de, 's> Place<'_, 'de, 's> {
                     }
                 }
             }
-            Content::Unknown => Err(Trouble::unknown()),
+            Content::Unknown => Err(ResolveError::unknown()),
         };
         shown.map_err(|it| it.named(|| schema.describe(shape), asked, has_own_parts))
     }
 
-    /// Shows what is here to who reads a sequence; bytes are one of numbers.
+    /// Passes the value to a visitor that expects a sequence. A byte string is a sequence of `u8`.
     fn show_sequence<V: Visitor<'de>>(
         self,
         content: Content<'s>,
         visitor: V,
-    ) -> Result<V::Value, Trouble> {
+    ) -> Result<V::Value, ResolveError> {
         if let Content::Primitive(Primitive::Bytes) = content {
             let len = self.source.take()?;
             let parts = Parts::Same(len, &Shape::Primitive(Primitive::U8));
@@ -174,41 +179,41 @@ impl<'de, 's> Place<'_, 'de, 's> {
         self.show_content(content, visitor, "a sequence")
     }
 
-    /// Shows a number to who reads one with a fraction, where it keeps its value.
+    /// Passes a number to a visitor that expects a float, if the conversion is lossless.
     fn show_float<V: Visitor<'de>>(
         mut self,
         visitor: V,
         asked: &'static str,
         is_kept: fn(f64) -> bool,
-    ) -> Result<V::Value, Trouble> {
+    ) -> Result<V::Value, ResolveError> {
         let content = self.open_options(asked)?;
         let Content::Primitive(primitive) = content else {
             return self.show_content(content, visitor, asked);
         };
         let (number, size) = match self.source.whole_number(primitive)? {
-            Some(Whole::Natural(number)) => (number as f64, number),
-            Some(Whole::Negative(number)) => (number as f64, number.unsigned_abs()),
+            Some(Integer::NonNegative(number)) => (number as f64, number),
+            Some(Integer::Negative(number)) => (number as f64, number.unsigned_abs()),
             None if primitive == Primitive::F64 => (self.source.take()?, 0),
             None => return self.show_content(content, visitor, asked),
         };
-        // A float has 53 binary digits, and zeros behind them.
+        // An `f64` has 53 significant bits, which may be followed by zeros.
         let digits = size.checked_shr(size.trailing_zeros()).unwrap_or(0);
         if number.is_nan() || (digits >> 53 == 0 && is_kept(number)) {
             visitor.visit_f64(number)
         } else {
-            Err(Trouble::custom(format_args!(
-                "{number} does not fit {asked}"
+            Err(ResolveError::custom(format_args!(
+                "{number} cannot be represented exactly as {asked}"
             )))
         }
     }
 }
 
 impl<'de, 's> Source<'de, 's> {
-    /// What `seed` makes of all the bytes.
+    /// Deserializes the entire input with `seed`.
     pub(super) fn read_all<S: DeserializeSeed<'de>>(
         &mut self,
         seed: S,
-    ) -> Result<S::Value, Trouble> {
+    ) -> Result<S::Value, ResolveError> {
         let shape = &self.schema.root;
         let value = seed.deserialize(self.place(shape, 0))?;
         self.end().map(|()| value)
@@ -226,7 +231,7 @@ impl<'de, 's> Source<'de, 's> {
         &mut self,
         primitive: Primitive,
         visitor: V,
-    ) -> Result<V::Value, Trouble> {
+    ) -> Result<V::Value, ResolveError> {
         match primitive {
             Primitive::Bool => visitor.visit_bool(self.take()?),
             Primitive::F32 => visitor.visit_f32(self.take()?),
@@ -235,13 +240,14 @@ impl<'de, 's> Source<'de, 's> {
             Primitive::Text => visitor.visit_borrowed_str(self.take()?),
             Primitive::Bytes => visitor.visit_borrowed_bytes(self.take()?),
             Primitive::Unit => visitor.visit_unit(),
-            // Numbers that are not negative are shown without a sign, so that all types of numbers take them.
-            whole => match self.whole_number(whole)?.ok_or_else(Trouble::unknown)? {
-                Whole::Natural(number) => match u64::try_from(number) {
+            // Non-negative integers are visited as unsigned, so that every integer type accepts
+            // them.
+            whole => match self.whole_number(whole)?.ok_or_else(ResolveError::unknown)? {
+                Integer::NonNegative(number) => match u64::try_from(number) {
                     Ok(number) => visitor.visit_u64(number),
                     Err(_) => visitor.visit_u128(number),
                 },
-                Whole::Negative(number) => match i64::try_from(number) {
+                Integer::Negative(number) => match i64::try_from(number) {
                     Ok(number) => visitor.visit_i64(number),
                     Err(_) => visitor.visit_i128(number),
                 },
@@ -255,7 +261,7 @@ impl<'de, 's> Source<'de, 's> {
         are_elements: bool,
         depth: u32,
         visitor: V,
-    ) -> Result<V::Value, Trouble> {
+    ) -> Result<V::Value, ResolveError> {
         let mut shown = ShownParts {
             source: self,
             parts,
@@ -265,7 +271,7 @@ impl<'de, 's> Source<'de, 's> {
         };
         let value = visitor.visit_seq(&mut shown)?;
         if shown.next < parts.len() {
-            return Err(Trouble::invalid_length(parts.len(), &"less"));
+            return Err(ResolveError::invalid_length(parts.len(), &"less"));
         }
         Ok(value)
     }
@@ -275,7 +281,7 @@ impl<'de, 's> Source<'de, 's> {
         entries: Entries<'s>,
         depth: u32,
         visitor: V,
-    ) -> Result<V::Value, Trouble> {
+    ) -> Result<V::Value, ResolveError> {
         let mut shown = ShownEntries {
             source: self,
             entries,
@@ -284,7 +290,7 @@ impl<'de, 's> Source<'de, 's> {
         let value = visitor.visit_map(&mut shown)?;
         match shown.entries.len() {
             0 => Ok(value),
-            left => Err(Trouble::invalid_length(left, &"less")),
+            left => Err(ResolveError::invalid_length(left, &"less")),
         }
     }
 }
@@ -292,19 +298,19 @@ impl<'de, 's> Source<'de, 's> {
 struct ShownParts<'a, 'de, 's> {
     source: &'a mut Source<'de, 's>,
     parts: Parts<'s>,
-    /// They are elements of a sequence, not parts of a tuple.
+    /// Whether the elements belong to a sequence instead of a tuple.
     are_elements: bool,
     next: usize,
     depth: u32,
 }
 
 impl<'de> SeqAccess<'de> for &mut ShownParts<'_, 'de, '_> {
-    type Error = Trouble;
+    type Error = ResolveError;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(
         &mut self,
         seed: S,
-    ) -> Result<Option<S::Value>, Trouble> {
+    ) -> Result<Option<S::Value>, ResolveError> {
         if self.next >= self.parts.len() {
             return Ok(None);
         }
@@ -317,7 +323,7 @@ impl<'de> SeqAccess<'de> for &mut ShownParts<'_, 'de, '_> {
         };
         let value = seed.deserialize(place);
         let value = value.map_err(|trouble| trouble.within(step()))?;
-        // An element without bytes may take memory all the same, so it costs as much as a byte.
+        // A zero-length element may still occupy memory, so it costs as much as one byte.
         if self.source.rest.len() == before {
             self.source.spend(STEPS_PER_BYTE)?;
         }
@@ -325,12 +331,12 @@ impl<'de> SeqAccess<'de> for &mut ShownParts<'_, 'de, '_> {
     }
 
     fn size_hint(&self) -> Option<usize> {
-        // What is said of the length is not to be believed before the elements are there.
+        // The declared length is untrusted, so the hint is limited to the remaining input.
         Some((self.parts.len() - self.next).min(self.source.rest.len()))
     }
 }
 
-/// The entries that are left of something with names or keys.
+/// The remaining entries of a map or struct.
 enum Entries<'s> {
     Keys {
         key: &'s Shape,
@@ -359,12 +365,12 @@ struct ShownEntries<'a, 'de, 's> {
 }
 
 impl<'de> MapAccess<'de> for &mut ShownEntries<'_, 'de, '_> {
-    type Error = Trouble;
+    type Error = ResolveError;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(
         &mut self,
         seed: S,
-    ) -> Result<Option<S::Value>, Trouble> {
+    ) -> Result<Option<S::Value>, ResolveError> {
         let name = match &self.entries {
             Entries::Keys { left: 0, .. } => return Ok(None),
             Entries::Keys { key, .. } => {
@@ -378,11 +384,11 @@ impl<'de> MapAccess<'de> for &mut ShownEntries<'_, 'de, '_> {
         let Some(name) = name else {
             return Ok(None);
         };
-        let name: StrDeserializer<'_, Trouble> = (&**name).into_deserializer();
+        let name: StrDeserializer<'_, ResolveError> = (&**name).into_deserializer();
         seed.deserialize(name).map(Some)
     }
 
-    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Trouble> {
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, ResolveError> {
         let (shape, step) = match &mut self.entries {
             Entries::Keys { value, left, .. } => {
                 *left = left.saturating_sub(1);
@@ -392,7 +398,7 @@ impl<'de> MapAccess<'de> for &mut ShownEntries<'_, 'de, '_> {
                 let (Some((name, later)), Some((shape, others))) =
                     (names.split_first(), shapes.split_first())
                 else {
-                    return Err(Trouble::unknown());
+                    return Err(ResolveError::unknown());
                 };
                 (*names, *shapes) = (later, others);
                 (shape, Step::Field(name.clone()))
@@ -407,55 +413,55 @@ impl<'de> MapAccess<'de> for &mut ShownEntries<'_, 'de, '_> {
     }
 }
 
-/// A variant of an enum, which is known by name.
+/// An enum variant that is identified by name.
 struct ShownVariant<'n, 'a, 'de, 's> {
     name: &'n str,
-    /// What it holds; `None` where it was told by its name alone.
+    /// The content of the variant, or `None` for a unit variant.
     content: Option<Place<'a, 'de, 's>>,
 }
 
 impl<'de> EnumAccess<'de> for ShownVariant<'_, '_, 'de, '_> {
-    type Error = Trouble;
+    type Error = ResolveError;
     type Variant = Self;
 
-    fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self), Trouble> {
-        let name: StrDeserializer<'_, Trouble> = self.name.into_deserializer();
+    fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self), ResolveError> {
+        let name: StrDeserializer<'_, ResolveError> = self.name.into_deserializer();
         Ok((seed.deserialize(name)?, self))
     }
 }
 
 impl<'a, 'de, 's> ShownVariant<'_, 'a, 'de, 's> {
-    /// Reads what the variant holds.
+    /// Decodes the content of the variant.
     fn read<T>(
         self,
         asked: &'static str,
-        read: impl FnOnce(Place<'a, 'de, 's>) -> Result<T, Trouble>,
-    ) -> Result<T, Trouble> {
+        read: impl FnOnce(Place<'a, 'de, 's>) -> Result<T, ResolveError>,
+    ) -> Result<T, ResolveError> {
         let content = self.content;
-        let content = content.ok_or_else(|| Trouble::differs("a variant alone", asked));
+        let content = content.ok_or_else(|| ResolveError::differs("a unit variant", asked));
         let read = content.and_then(read);
         read.map_err(|trouble| trouble.within(Step::Variant(self.name.to_owned().into())))
     }
 }
 
 impl<'de> VariantAccess<'de> for ShownVariant<'_, '_, 'de, '_> {
-    type Error = Trouble;
+    type Error = ResolveError;
 
-    fn unit_variant(self) -> Result<(), Trouble> {
+    fn unit_variant(self) -> Result<(), ResolveError> {
         match self.content {
             None => Ok(()),
-            Some(_) => self.read("a variant alone", <()>::deserialize),
+            Some(_) => self.read("a unit variant", <()>::deserialize),
         }
     }
 
-    fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, Trouble> {
-        self.read("a variant that holds something", |place| {
+    fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, ResolveError> {
+        self.read("a newtype variant", |place| {
             seed.deserialize(place)
         })
     }
 
-    fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Trouble> {
-        self.read("a variant with parts", |place| {
+    fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, ResolveError> {
+        self.read("a tuple variant", |place| {
             place.deserialize_tuple(len, visitor)
         })
     }
@@ -464,24 +470,24 @@ impl<'de> VariantAccess<'de> for ShownVariant<'_, '_, 'de, '_> {
         self,
         fields: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Trouble> {
-        self.read("a variant with fields", |place| {
+    ) -> Result<V::Value, ResolveError> {
+        self.read("a struct variant", |place| {
             place.deserialize_struct("named fields", fields, visitor)
         })
     }
 }
 
-/// Shows what is here, and what it was asked for where that is something else.
+/// Implements deserializer methods that visit the value and name the requested type in errors.
 macro_rules! asked {
     ($($method:ident $asked:literal)*) => {$(
-        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Trouble> {
-            self.show(visitor, $asked)
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ResolveError> {
+            self.visit(visitor, $asked)
         }
     )*};
 }
 
 impl<'de> Deserializer<'de> for Place<'_, 'de, '_> {
-    type Error = Trouble;
+    type Error = ResolveError;
 
     fn is_human_readable(&self) -> bool {
         false
@@ -494,16 +500,16 @@ impl<'de> Deserializer<'de> for Place<'_, 'de, '_> {
         deserialize_unit "()" deserialize_map "a map" deserialize_identifier "a name"
     }
 
-    fn deserialize_f32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Trouble> {
+    fn deserialize_f32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ResolveError> {
         let is_kept = |number: f64| f64::from(number as f32) == number;
         self.show_float(visitor, "f32", is_kept)
     }
 
-    fn deserialize_f64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Trouble> {
+    fn deserialize_f64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ResolveError> {
         self.show_float(visitor, "f64", |_| true)
     }
 
-    fn deserialize_char<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Trouble> {
+    fn deserialize_char<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, ResolveError> {
         let content = self.open_options("char")?;
         if let Content::Primitive(Primitive::Text) | Content::Enum(_) = content {
             self.depends(&visitor)?;
@@ -511,7 +517,7 @@ impl<'de> Deserializer<'de> for Place<'_, 'de, '_> {
         self.show_content(content, visitor, "char")
     }
 
-    fn deserialize_option<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Trouble> {
+    fn deserialize_option<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, ResolveError> {
         let depth = self.depth;
         match self.open()? {
             Content::Option(inner) => match self.source.take()? {
@@ -523,7 +529,7 @@ impl<'de> Deserializer<'de> for Place<'_, 'de, '_> {
         }
     }
 
-    fn deserialize_seq<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Trouble> {
+    fn deserialize_seq<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, ResolveError> {
         let content = self.open_options("a sequence")?;
         self.show_sequence(content, visitor)
     }
@@ -532,7 +538,7 @@ impl<'de> Deserializer<'de> for Place<'_, 'de, '_> {
         mut self,
         _: usize,
         visitor: V,
-    ) -> Result<V::Value, Trouble> {
+    ) -> Result<V::Value, ResolveError> {
         let content = self.open_options("a tuple")?;
         if let Content::Sequence(_) | Content::Primitive(Primitive::Bytes) = content {
             self.depends(&visitor)?;
@@ -540,7 +546,7 @@ impl<'de> Deserializer<'de> for Place<'_, 'de, '_> {
         self.show_sequence(content, visitor)
     }
 
-    fn deserialize_bytes<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Trouble> {
+    fn deserialize_bytes<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, ResolveError> {
         match self.open_options("bytes")? {
             Content::Sequence(Shape::Primitive(Primitive::U8)) => {
                 visitor.visit_borrowed_bytes(self.source.take()?)
@@ -549,7 +555,7 @@ impl<'de> Deserializer<'de> for Place<'_, 'de, '_> {
         }
     }
 
-    fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Trouble> {
+    fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ResolveError> {
         self.deserialize_bytes(visitor)
     }
 
@@ -557,22 +563,23 @@ impl<'de> Deserializer<'de> for Place<'_, 'de, '_> {
         self,
         _: &'static str,
         visitor: V,
-    ) -> Result<V::Value, Trouble> {
-        self.show(visitor, "()")
+    ) -> Result<V::Value, ResolveError> {
+        self.visit(visitor, "()")
     }
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(
         mut self,
         _: &'static str,
         visitor: V,
-    ) -> Result<V::Value, Trouble> {
-        // A newtype on both sides is one level, and one that holds nothing but itself has an end.
+    ) -> Result<V::Value, ResolveError> {
+        // A newtype on both sides counts as one level. The depth limit stops a newtype that
+        // contains only itself.
         if let Some(inner) = self.source.schema.newtype(self.shape) {
             self.shape = inner;
         }
         self.depth += 1;
         if self.depth > DEPTH_MAX {
-            return Err(Trouble::malformed(DecodeError::Unbounded));
+            return Err(ResolveError::malformed(DecodeError::Unbounded));
         }
         visitor.visit_newtype_struct(self)
     }
@@ -582,7 +589,7 @@ impl<'de> Deserializer<'de> for Place<'_, 'de, '_> {
         _: &'static str,
         len: usize,
         visitor: V,
-    ) -> Result<V::Value, Trouble> {
+    ) -> Result<V::Value, ResolveError> {
         self.deserialize_tuple(len, visitor)
     }
 
@@ -591,7 +598,7 @@ impl<'de> Deserializer<'de> for Place<'_, 'de, '_> {
         name: &'static str,
         _: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Trouble> {
+    ) -> Result<V::Value, ResolveError> {
         let content = self.open_options(name)?;
         if let Content::Sequence(_) | Content::Map(..) = content {
             self.depends(&visitor)?;
@@ -604,15 +611,15 @@ impl<'de> Deserializer<'de> for Place<'_, 'de, '_> {
         name: &'static str,
         _: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Trouble> {
+    ) -> Result<V::Value, ResolveError> {
         let content = self.open_options(name)?;
         let (name, shape): (&str, _) = match content {
             Content::Enum(variants) => {
                 let Variant { name, content } = self.source.variant(variants)?;
                 (name, content)
             }
-            // What serde writes for a variant where there are no enums: its name, alone or with what it holds. The codec has a
-            // char as a text.
+            // In formats without enums, serde represents a variant as its name, or as its name with
+            // its content. The codec encodes a `char` as a string.
             Content::Primitive(Primitive::Text | Primitive::Char) => {
                 self.depends(&visitor)?;
                 (self.source.take()?, None)
@@ -622,7 +629,7 @@ impl<'de> Deserializer<'de> for Place<'_, 'de, '_> {
                 self.depends(&visitor)?;
                 match self.source.take()? {
                     1 => (self.source.take()?, Some(shape)),
-                    len => return Err(Trouble::invalid_length(len, &visitor)),
+                    len => return Err(ResolveError::invalid_length(len, &visitor)),
                 }
             }
             content => return self.show_content(content, visitor, name),
@@ -631,7 +638,7 @@ impl<'de> Deserializer<'de> for Place<'_, 'de, '_> {
         visitor.visit_enum(ShownVariant { name, content })
     }
 
-    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Trouble> {
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ResolveError> {
         self.pass_over()?;
         visitor.visit_unit()
     }

@@ -1,4 +1,4 @@
-//! The shape of a type as a value: what its encoding holds, by names.
+//! The representation of a schema, its digest and its encoding.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -9,12 +9,14 @@ use super::UNFOLD_DEPTH;
 use crate::id::{Digest, StreamId};
 use crate::wire::{self, DEPTH_MAX, DecodeError, Values};
 
-/// The longest encoding of a [`Schema`] that is sent, in bytes. A type with a longer one can be read by equal types alone.
+/// The maximum length in bytes of an encoded [`Schema`]. Values of a type with a longer schema can
+/// be decoded only by a type with an equal schema.
 pub const SCHEMA_LEN_MAX: usize = 256 * 1_024;
 
-/// The most named types of a [`Schema`] that is sent.
+/// The maximum number of named types in a [`Schema`] that is sent to a peer.
 const TYPES_MAX: usize = 4_096;
-/// The longest name in a [`Schema`] that is sent, in bytes: errors show them.
+/// The maximum length in bytes of a name in a [`Schema`] that is sent to a peer. Names appear in
+/// error messages.
 const NAME_LEN_MAX: usize = 256;
 /// The maximum number of nested shapes in one named type. `Vec<Option<u8>>` has three.
 const NESTING_MAX: u32 = 32;
@@ -22,49 +24,65 @@ const NESTING_MAX: u32 = 32;
 /// levels, and the list of types takes six.
 const DECODED_LEVELS: u32 = 3 * NESTING_MAX + 8;
 
-/// A name of a type, a field or a variant, as serde has it.
+/// The serde name of a type, a field or a variant.
 pub type Name = Cow<'static, str>;
 
-/// What the encoding of a type holds: the names of structs, enums, fields and variants, and the kinds of primitives.
+/// A description of a type's encoding: the names of its structs, enums, fields and variants, and
+/// its primitive types.
 ///
-/// It travels beside the data, so that another build of the application can read them by name.
+/// Smalti sends the schema alongside the data, so that another version of the application can match
+/// fields and variants by name.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub mod streams { pub use smalti_base::schema::Schema; } }
+/// use serde::{Deserialize, Serialize};
+/// use smalti::streams::Schema;
+///
+/// #[derive(Serialize, Deserialize)]
+/// struct Order {
+///     id: u64,
+/// }
+///
+/// let schema = Schema::of::<Order>();
+/// assert_eq!(schema.name(), Some("Order"));
+/// assert_ne!(schema.digest(), Schema::of::<u64>().digest());
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Schema {
     pub(super) root: Shape,
-    /// The named types, which [`Shape::Type`] points to.
+    /// The named types, indexed by [`Shape::Type`].
     pub(super) types: Vec<Type>,
     digest: Digest,
 }
 
-/// The shape of one place in a value.
+/// The structure of one position in a value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Shape {
-    /// Not known: nothing could be found out about this place.
+    /// A shape that tracing could not determine.
     #[default]
     Unknown,
-    /// Nothing inside.
     Primitive(Primitive),
-    /// Something, or nothing.
     Option(Box<Shape>),
-    /// Any number of the same.
+    /// A variable number of elements of the same shape.
     Sequence(Box<Shape>),
-    /// Keys with values.
+    /// The shapes of a map's keys and values.
     Map(Box<Shape>, Box<Shape>),
-    /// So many parts, of which the first are known.
+    /// The length of a tuple, and the shapes of its leading elements that are known.
     Tuple(usize, Vec<Shape>),
-    /// So many parts that are all the same.
+    /// A fixed number of elements of the same shape.
     Array(usize, Box<Shape>),
-    /// Named fields, of which the first are known.
+    /// The names of all fields, and the shapes of the leading fields that are known.
     Fields(Vec<Name>, Vec<Shape>),
-    /// A struct of one part without a name.
+    /// A struct or variant with one unnamed field.
     Newtype(Box<Shape>),
-    /// A named type: its place in the list.
+    /// The index of a named type in the schema.
     Type(usize),
-    /// The place has had several shapes, for example as an earlier field says.
+    /// One of several shapes, for example depending on an earlier field.
     Either(Vec<Shape>),
 }
 
-/// What has nothing inside.
+/// A shape without children.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Primitive {
     Bool,
@@ -84,11 +102,11 @@ pub(super) enum Primitive {
     Text,
     Bytes,
     Unit,
-    /// The name of a field or variant, on its own.
+    /// The name of a field or variant (`deserialize_identifier`).
     Identifier,
-    /// The data are to say what they are.
+    /// A value that requires a self-describing format (`deserialize_any`).
     Any,
-    /// Whatever it is, it is passed over.
+    /// A value of any type that is skipped (`deserialize_ignored_any`).
     Ignored,
 }
 
@@ -99,17 +117,16 @@ pub(super) struct Type {
     pub(super) body: Body,
 }
 
-/// What a named type holds.
+/// The body of a named type.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Body {
-    /// A struct.
     Struct(Shape),
-    /// An enum: its variants with what each holds.
+    /// The name and the shape of each variant.
     Enum(Vec<(Name, Shape)>),
 }
 
 impl Schema {
-    /// The schema of these shapes. `types` must have all that is pointed to.
+    /// Creates a schema. `types` must contain every type that a shape refers to.
     pub(super) fn new(root: Shape, types: Vec<Type>) -> Self {
         let digest = digest(&root, &types);
         Self {
@@ -119,14 +136,16 @@ impl Schema {
         }
     }
 
-    /// Equal for types whose encodings hold the same data under the same names.
+    /// Returns the digest, which is equal for types that encode the same data under the same names.
     #[must_use]
     pub const fn digest(&self) -> Digest {
         self.digest
     }
 
-    /// The stream that data of this shape travel in unless another is given. It follows from the shape down to the first
-    /// named types, and from these by name alone: so a type that has changed still meets its peers.
+    /// Returns the default stream id for values of this type.
+    ///
+    /// The id is derived from the structure down to the outermost named types, and from only the
+    /// names of those types. A type therefore keeps its stream id if its fields or variants change.
     #[must_use]
     pub fn stream_id(&self) -> StreamId {
         let names: Vec<Digest> = self
@@ -139,7 +158,7 @@ impl Schema {
         Digest::of("stream of a type", &[&text]).into()
     }
 
-    /// What the type is called; `None` where it has no name of its own.
+    /// Returns the name of the type, or `None` if it is not a struct or an enum.
     #[must_use]
     pub fn name(&self) -> Option<&str> {
         match &self.root {
@@ -160,7 +179,7 @@ impl Schema {
         (encoded.len() <= SCHEMA_LEN_MAX).then_some(encoded)
     }
 
-    /// The schema that `bytes` hold, which may come from anywhere.
+    /// Decodes a schema from untrusted bytes.
     ///
     /// # Errors
     /// Returns [`DecodeError::Unbounded`] if the schema is longer than [`SCHEMA_LEN_MAX`], if one
@@ -182,7 +201,7 @@ impl Schema {
         Ok(Self::new(root, types))
     }
 
-    /// Whether it is known what each place has.
+    /// Returns whether every shape in the schema is known.
     pub(super) fn is_known(&self) -> bool {
         fn is_known(shape: &Shape) -> bool {
             shape.is_known() && shape.inside().into_iter().all(is_known)
@@ -190,14 +209,14 @@ impl Schema {
         is_known(&self.root) && self.types.iter().all(|it| it.body.shapes().all(is_known))
     }
 
-    /// What the path to a place inside begins with.
+    /// Returns the first segment of the paths in error messages.
     pub(super) fn path_root(&self) -> &str {
         self.name().unwrap_or("value")
     }
 }
 
 impl Body {
-    /// What is inside of it.
+    /// Returns the shape of the struct, or the shape of each variant.
     pub(super) fn shapes(&self) -> impl Iterator<Item = &Shape> {
         let (one, several) = match self {
             Self::Struct(shape) => (Some(shape), &[][..]),
@@ -209,7 +228,7 @@ impl Body {
 }
 
 impl Primitive {
-    /// What the kind is called in Rust.
+    /// Returns the Rust name of the primitive. The name is part of the digest.
     pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Bool => "bool",
@@ -237,7 +256,7 @@ impl Primitive {
 }
 
 impl Shape {
-    /// Adds what `seen` tells about the same place.
+    /// Merges `seen`, another observation of the same position, into this shape.
     pub(super) fn merge(&mut self, seen: Self) {
         if let Some(other) = self.unify(seen) {
             match self {
@@ -247,7 +266,7 @@ impl Shape {
         }
     }
 
-    /// Merges `seen` where it is of the same kind; gives it back where it is not.
+    /// Merges `seen` if it has the same kind. Otherwise returns it.
     fn unify(&mut self, seen: Self) -> Option<Self> {
         match (self, seen) {
             (_, Self::Unknown) => None,
@@ -290,7 +309,7 @@ impl Shape {
         }
     }
 
-    /// Whether it is known what this place has; what is inside may still be unknown.
+    /// Returns whether this shape is known. Its children may still be unknown.
     #[inline]
     pub(super) const fn is_known(&self) -> bool {
         match self {
@@ -303,7 +322,7 @@ impl Shape {
         }
     }
 
-    /// The shapes right inside of this one.
+    /// Returns the direct children of this shape.
     pub(super) fn inside(&self) -> Vec<&Self> {
         match self {
             Self::Unknown | Self::Primitive(_) | Self::Type(_) => Vec::new(),
@@ -318,7 +337,8 @@ impl Shape {
         }
     }
 
-    /// Whether `holds` is true of any named type in this place itself.
+    /// Returns whether `holds` is true for any named type that this shape refers to, without
+    /// following named types.
     pub(super) fn any_type(&self, holds: &impl Fn(usize) -> bool) -> bool {
         match self {
             Self::Type(at) => holds(*at),
@@ -326,8 +346,8 @@ impl Shape {
         }
     }
 
-    /// Whether all named types in this place are among the first `len`, no list of parts is longer than it says, and all names
-    /// are short.
+    /// Returns whether all type indexes are below `len`, no list of shapes exceeds its declared
+    /// length, and all names are within the length limit.
     fn is_whole(&self, len: usize) -> bool {
         let fits = match self {
             Self::Type(at) => *at < len,
@@ -338,7 +358,7 @@ impl Shape {
         fits && self.inside().iter().all(|shape| shape.is_whole(len))
     }
 
-    /// The same, with equal parts of a tuple told once.
+    /// Replaces each tuple whose elements have equal shapes with an array.
     pub(super) fn compact(mut self) -> Self {
         match &mut self {
             Self::Unknown | Self::Primitive(_) | Self::Type(_) => {}
@@ -412,7 +432,8 @@ impl Shape {
     }
 }
 
-/// Whether all that is pointed to is there, and within the bounds.
+/// Returns whether all type indexes are valid, and the number of types and the names are within
+/// their limits.
 fn is_whole(root: &Shape, types: &[Type]) -> bool {
     let is_whole = |shape: &Shape| shape.is_whole(types.len());
     let is_type_whole = |it: &Type| {
@@ -425,7 +446,7 @@ fn is_whole(root: &Shape, types: &[Type]) -> bool {
     types.len() <= TYPES_MAX && is_whole(root) && types.iter().all(is_type_whole)
 }
 
-/// Returns whether a schema that [is whole](is_whole) is within the depth limits.
+/// Returns whether a [well-formed](is_whole) schema is within the depth limits.
 ///
 /// [`NESTING_MAX`] bounds the stack of all code that stays within one type. The depth of a named
 /// type is the length of its shortest path from the root, because no value can contain a type that
@@ -455,7 +476,7 @@ fn is_short(name: &Name) -> bool {
     name.len() <= NAME_LEN_MAX
 }
 
-/// Part by part; a pass that failed has reached fewer of them.
+/// Merges two lists element by element. A failed pass may have reached fewer elements.
 fn merge_all(this: &mut Vec<Shape>, seen: Vec<Shape>) {
     for (i, seen) in seen.into_iter().enumerate() {
         match this.get_mut(i) {
@@ -474,10 +495,11 @@ fn write_len(len: usize, out: &mut Vec<u8>) {
     out.extend_from_slice(&(len as u64).to_le_bytes());
 }
 
-/// The digest of `root`, unfolded to [`UNFOLD_DEPTH`] nested types.
+/// Returns the digest of `root`, unfolded to [`UNFOLD_DEPTH`] nested types.
 ///
-/// Round by round, each type's digest is made of those that the types inside it had in the round before.
-/// So it depends on what the shape unfolds to alone, not on how many types tell it.
+/// In each round, the digest of a type is computed from the digests that its inner types had in the
+/// previous round. The result therefore depends only on the unfolded shape, and not on the number
+/// of types that represent it.
 fn digest(root: &Shape, types: &[Type]) -> Digest {
     let mut digests = vec![Digest::of("unfolded no further", &[]); types.len()];
     let mut text = Vec::new();
@@ -490,7 +512,7 @@ fn digest(root: &Shape, types: &[Type]) -> Digest {
                 Digest::of("type", &[&text])
             })
             .collect();
-        // Types that do not hold themselves are done after as many rounds as they nest.
+        // For non-recursive types, the digests converge after one round per nesting level.
         if digests == unfolded {
             break;
         }

@@ -1,32 +1,35 @@
-//! Bytes that a type has written, and what its schema says of the next ones.
+//! A cursor over encoded bytes and their schema.
 
 use serde::Deserialize;
 
 use super::content::Content;
-use super::difference::Trouble;
+use super::difference::ResolveError;
 use super::shape::{Name, Primitive, Schema, Shape};
 use crate::wire::DecodeError;
 
-/// Each byte pays for so many steps from a shape into one inside. A byte in a struct takes two or three.
+/// The number of traversal steps that each input byte adds to the budget. A byte in a struct
+/// requires two or three steps.
 pub(super) const STEPS_PER_BYTE: usize = 64;
-/// So many steps are there beyond that, for what takes no bytes.
+/// The additional step budget for zero-length values.
 const FREE_STEPS: usize = 1 << 18;
 
-/// The bytes that are not read yet, and what is known of them.
+/// The unread input and its schema.
 pub(super) struct Source<'de, 's> {
     pub(super) rest: &'de [u8],
     pub(super) schema: &'s Schema,
-    /// So many steps may be taken yet: a short schema may stand for types without end that take no bytes.
+    /// The remaining step budget. A short schema can describe an unbounded number of zero-length
+    /// values.
     pub(super) steps: usize,
-    /// Whether types are compared by an example, and not a value read: what depends on the value is an error then.
+    /// Whether the input is an example in a compatibility check. If so, a conversion that depends
+    /// on the individual value is an error.
     pub(super) compares_types: bool,
 }
 
-/// The variant that a value has.
+/// The variant of a decoded enum.
 #[derive(Clone, Copy)]
 pub(super) struct Variant<'s> {
     pub(super) name: &'s Name,
-    /// What it holds; `None` where it is alone.
+    /// The shape of the content, or `None` for a unit variant.
     pub(super) content: Option<&'s Shape>,
 }
 
@@ -41,15 +44,15 @@ impl<'s> Variant<'s> {
     }
 }
 
-/// A number without a fraction.
-pub(super) enum Whole {
+/// An integer of any width.
+pub(super) enum Integer {
     Negative(i128),
-    Natural(u128),
+    NonNegative(u128),
 }
 
-impl From<i128> for Whole {
+impl From<i128> for Integer {
     fn from(number: i128) -> Self {
-        u128::try_from(number).map_or(Self::Negative(number), Self::Natural)
+        u128::try_from(number).map_or(Self::Negative(number), Self::NonNegative)
     }
 }
 
@@ -63,47 +66,47 @@ impl<'de, 's> Source<'de, 's> {
         }
     }
 
-    pub(super) fn end(&self) -> Result<(), Trouble> {
+    pub(super) fn end(&self) -> Result<(), ResolveError> {
         match self.rest.len() {
             0 => Ok(()),
-            len => Err(Trouble::malformed(DecodeError::TrailingBytes(len))),
+            len => Err(ResolveError::malformed(DecodeError::TrailingBytes(len))),
         }
     }
 
-    /// The next bytes as a value that has nothing inside.
-    pub(super) fn take<T: Deserialize<'de>>(&mut self) -> Result<T, Trouble> {
+    /// Decodes the next primitive value.
+    pub(super) fn take<T: Deserialize<'de>>(&mut self) -> Result<T, ResolveError> {
         let (value, rest) = postcard::take_from_bytes(self.rest)
-            .map_err(|error| Trouble::malformed(DecodeError::Malformed(error)))?;
+            .map_err(|error| ResolveError::malformed(DecodeError::Malformed(error)))?;
         self.rest = rest;
         Ok(value)
     }
 
-    pub(super) fn spend(&mut self, steps: usize) -> Result<(), Trouble> {
+    pub(super) fn spend(&mut self, steps: usize) -> Result<(), ResolveError> {
         let left = self.steps.checked_sub(steps);
-        self.steps = left.ok_or_else(|| Trouble::malformed(DecodeError::Unbounded))?;
+        self.steps = left.ok_or_else(|| ResolveError::malformed(DecodeError::Unbounded))?;
         Ok(())
     }
 
-    /// What is in a place of this shape, and how deep the places inside are.
+    /// Returns the content of `shape` and the depth of its children, and charges the step budget.
     #[inline]
     pub(super) fn open(
         &mut self,
         shape: &'s Shape,
         depth: u32,
-    ) -> Result<(Content<'s>, u32), Trouble> {
+    ) -> Result<(Content<'s>, u32), ResolveError> {
         let (content, inside) = self.schema.content(shape, depth)?;
         self.spend((inside - depth) as usize)?;
         Ok((content, inside))
     }
 
-    /// The next number, where the place holds one without a fraction.
-    pub(super) fn whole_number(&mut self, primitive: Primitive) -> Result<Option<Whole>, Trouble> {
+    /// Decodes the next integer. Returns `None` if `primitive` is not an integer type.
+    pub(super) fn whole_number(&mut self, primitive: Primitive) -> Result<Option<Integer>, ResolveError> {
         Ok(Some(match primitive {
-            Primitive::U8 => Whole::Natural(self.take::<u8>()?.into()),
-            Primitive::U16 => Whole::Natural(self.take::<u16>()?.into()),
-            Primitive::U32 => Whole::Natural(self.take::<u32>()?.into()),
-            Primitive::U64 => Whole::Natural(self.take::<u64>()?.into()),
-            Primitive::U128 => Whole::Natural(self.take()?),
+            Primitive::U8 => Integer::NonNegative(self.take::<u8>()?.into()),
+            Primitive::U16 => Integer::NonNegative(self.take::<u16>()?.into()),
+            Primitive::U32 => Integer::NonNegative(self.take::<u32>()?.into()),
+            Primitive::U64 => Integer::NonNegative(self.take::<u64>()?.into()),
+            Primitive::U128 => Integer::NonNegative(self.take()?),
             Primitive::I8 => i128::from(self.take::<i8>()?).into(),
             Primitive::I16 => i128::from(self.take::<i16>()?).into(),
             Primitive::I32 => i128::from(self.take::<i32>()?).into(),
@@ -113,21 +116,21 @@ impl<'de, 's> Source<'de, 's> {
         }))
     }
 
-    /// The variant that is next.
+    /// Decodes the next variant index.
     pub(super) fn variant(
         &mut self,
         variants: &'s [(Name, Shape)],
-    ) -> Result<Variant<'s>, Trouble> {
+    ) -> Result<Variant<'s>, ResolveError> {
         let index: u32 = self.take()?;
         variants
             .get(index as usize)
             .map(Variant::new)
             .ok_or_else(|| {
-                Trouble::malformed(DecodeError::Malformed(postcard::Error::SerdeDeCustom))
+                ResolveError::malformed(DecodeError::Malformed(postcard::Error::SerdeDeCustom))
             })
     }
 
-    pub(super) fn pass_primitive(&mut self, primitive: Primitive) -> Result<(), Trouble> {
+    pub(super) fn pass_primitive(&mut self, primitive: Primitive) -> Result<(), ResolveError> {
         match primitive {
             Primitive::Bool => self.take::<bool>().map(drop),
             Primitive::F32 => self.take::<f32>().map(drop),
@@ -138,7 +141,7 @@ impl<'de, 's> Source<'de, 's> {
             Primitive::Unit => Ok(()),
             whole => match self.whole_number(whole)? {
                 Some(_) => Ok(()),
-                None => Err(Trouble::unknown()),
+                None => Err(ResolveError::unknown()),
             },
         }
     }

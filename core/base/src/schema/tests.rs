@@ -13,7 +13,7 @@ use super::{Schema, decode_as, encode_into};
 use crate::id::Digest;
 use crate::wire::{EncodeError, decode_bounded};
 
-/// The digest of a type's schema.
+/// Returns the digest of a type's schema.
 fn fingerprint<T: Serialize + serde::de::DeserializeOwned + 'static>() -> Digest {
     Schema::of::<T>().digest()
 }
@@ -25,7 +25,7 @@ mod hostile;
 mod properties;
 mod random;
 
-/// What `R` reads of a value that another type has written.
+/// Encodes a `T` and decodes it as an `R`.
 fn read<R: serde::de::DeserializeOwned, T: Serialize + serde::de::DeserializeOwned + 'static>(
     value: &T,
 ) -> Result<R, String> {
@@ -42,14 +42,14 @@ fn has_unknown(shape: &Shape) -> bool {
     }
 }
 
-/// Whether all of `T` could be traced.
+/// Returns whether `T` was traced completely.
 fn is_whole<T: Serialize + serde::de::DeserializeOwned + 'static>() -> bool {
     let schema = Schema::of::<T>();
     let mut types = schema.types.iter();
     !has_unknown(&schema.root) && !types.any(|it| it.body.shapes().any(has_unknown))
 }
 
-/// What a struct holds.
+/// Returns the body of the struct called `name`.
 fn body<'a>(schema: &'a Schema, name: &str) -> &'a Shape {
     match schema.types.iter().find(|it| it.name == name) {
         Some(Type {
@@ -213,7 +213,7 @@ fn generic_types_are_told_apart_by_what_they_hold() {
         fingerprint::<generic_changed::Nested>()
     );
     assert!(is_whole::<generic::Nested>());
-    // A parameter that no data belongs to is no part of the shape.
+    // A type parameter without serialized data is not part of the shape.
     assert_eq!(
         fingerprint::<generic::Marked<u8>>(),
         fingerprint::<generic::Marked<u16>>()
@@ -266,7 +266,7 @@ fn types_without_values_end_and_are_unknown() {
     assert!(is_whole::<recursive::Endless>());
     assert!(is_whole::<recursive::Ping>());
     assert!(!is_whole::<recursive::Before>());
-    // What follows the type without values is still found where the type may be absent.
+    // A field after an uninhabited type is still traced if that type is optional.
     let shape = body(Schema::of::<recursive::MaybeNever>(), "MaybeNever");
     let Shape::Fields(_, shapes) = shape else {
         panic!("{shape:?}")
@@ -288,7 +288,7 @@ impl<'de> Deserialize<'de> for Email {
     }
 }
 
-/// Refuses all that a tracer may think of.
+/// A type that rejects every sample of the tracer.
 struct Picky;
 
 impl Serialize for Picky {
@@ -372,7 +372,7 @@ fn what_lies_behind_a_type_that_refuses_all_samples_is_unknown() {
         fingerprint::<refusing::Behind>(),
         fingerprint::<refusing::Behind>()
     );
-    // Not so where it may be absent, or is one variant of several.
+    // Tracing is complete if the rejecting type is optional or is one of several variants.
     assert!(is_whole::<refusing::Optional>());
     assert!(is_whole::<refusing::Choice>());
 }
@@ -414,7 +414,7 @@ types! {
         pub enum W2 { A(Option<Box<W3>>), B(Vec<W0>), C, D(u32), E, F, G, H }
         pub enum W3 { A(Option<Box<W0>>), B(Vec<Wide>), C, D(u64), E, F, G, H }
     }
-    // The only variant with a value is the last of all.
+    // The only variant that has a finite value is the last one.
     late {
         pub enum E {
             A(Box<E>), B(Box<E>), C(Box<F>), D(Box<F>), G(Box<E>, Box<F>), H(Box<F>, Box<E>), Z,
@@ -460,7 +460,7 @@ fn a_schema_comes_back_from_its_bytes_and_others_are_refused() {
         assert_eq!(&Schema::from_bytes(&bytes).unwrap(), schema);
         assert!(Schema::from_bytes(&bytes[..bytes.len() - 1]).is_err());
     }
-    // It points to a type that is not there.
+    // This schema refers to a type that does not exist.
     let lost = crate::wire::encode(&(Shape::Type(0), Vec::<Type>::new())).unwrap();
     assert!(Schema::from_bytes(&lost).is_err());
 }
@@ -515,7 +515,7 @@ fn a_value_that_would_not_be_read_as_it_is_has_no_encoding() {
         note: note.map(str::to_owned),
         count: 2,
     };
-    // All values of a type are looked at, not only the first.
+    // Every value of a type is checked, not only the first few.
     for _ in 0..100 {
         assert!(encoded(&order(Some("now"))).is_ok());
         let left_out = EncodeError::FieldLeftOut {

@@ -2,25 +2,26 @@
 
 use std::fmt;
 
-/// Names a protocol in the TLS handshake (RFC 7301), for example `/smalti/gossip/1`.
+/// An ALPN protocol name for the TLS handshake (RFC 7301), for example `/smalti/gossip/1`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Alpn(&'static str);
 
 impl Alpn {
-    /// The protocol with this name.
+    /// Creates a protocol name.
     ///
     /// # Panics
-    /// If the name is empty or longer than 255 bytes; in a constant this is a compile error.
+    /// Panics if the name is empty or longer than 255 bytes. In a constant, this is a compile
+    /// error.
     #[must_use]
     pub const fn new(name: &'static str) -> Self {
         assert!(
             !name.is_empty() && name.len() <= 255,
-            "an ALPN name has 1 to 255 bytes"
+            "an ALPN name must have 1 to 255 bytes"
         );
         Self(name)
     }
 
-    /// The name.
+    /// Returns the name as a string.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         self.0
@@ -39,11 +40,11 @@ impl fmt::Display for Alpn {
     }
 }
 
-/// Which end of a connection this is.
+/// A node's side of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
-    /// This node has dialled.
+    /// The node initiated the connection.
     Dialer,
-    /// The peer has dialled.
+    /// The node accepted the connection.
     Acceptor,
 }

@@ -1,11 +1,13 @@
-//! Values of types that are not ours, from bytes that are not to be believed.
+//! Bounded decoding of application types from untrusted bytes.
 //!
-//! The codec bounds what is allocated by the bytes that are there, which is enough for our own messages. An application's types may
-//! be recursive, so that a byte for each level leads deeper than the stack goes, which ends the process. Or they may have sequences
-//! of what takes no bytes, so that a few bytes stand for elements without end. Here both are counted.
+//! The codec limits allocations to the size of the input, which is sufficient for Smalti's own
+//! messages. Application types require two more limits. A recursive type can nest one level per
+//! byte, which would overflow the stack and abort the process. A sequence of zero-length elements
+//! can have an unbounded length in a few bytes. This module limits both the depth and the element
+//! count.
 //!
-//! All of it is inlined whatever the compiler thinks of that: it stands around each field of each value that is received, and
-//! costs less than a field does then.
+//! The wrappers are always inlined, because they surround every field of every received value.
+//! Inlined, they cost less than decoding the field.
 
 use std::cell::Cell;
 use std::fmt;
@@ -25,13 +27,15 @@ use super::codec::DecodeError;
 /// read with the schema of another type.
 pub const DEPTH_MAX: u32 = 256;
 
-/// So many elements of sequences and maps may be there beyond the number of bytes.
+/// The number of sequence and map elements that are allowed in addition to one per input byte.
 pub const FREE_ELEMENTS: usize = 1 << 20;
 
-/// The value that `bytes` encode, all of them. Unlike [`decode`](super::decode) it bears any type and any bytes.
+/// Decodes a value from all of `bytes`. Unlike [`decode`](super::decode), this function is safe for
+/// any type and any input.
 ///
 /// # Errors
-/// [`DecodeError`] for any other bytes, and for values beyond the bounds.
+/// Returns a [`DecodeError`] if the bytes are not exactly one valid value, or if the value exceeds
+/// the limits.
 pub fn decode_bounded<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     let mut values = Values::new(bytes);
     let value = values.next()?;
@@ -39,7 +43,7 @@ pub fn decode_bounded<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeErro
     Ok(value)
 }
 
-/// Values one after the other. The bounds are those of all of them together.
+/// A decoder for concatenated values. The element limit applies to all values together.
 #[derive(Debug)]
 pub struct Values<'a> {
     rest: &'a [u8],
@@ -47,7 +51,7 @@ pub struct Values<'a> {
 }
 
 impl<'a> Values<'a> {
-    /// Those that `bytes` encode.
+    /// Creates a decoder for untrusted bytes.
     pub const fn new(bytes: &'a [u8]) -> Self {
         Self {
             rest: bytes,
@@ -59,8 +63,8 @@ impl<'a> Values<'a> {
         }
     }
 
-    /// Those that `bytes` encode, which come of values within the bounds, and may be a little
-    /// beyond them.
+    /// Creates a decoder without limits. `bytes` must be derived from values that were within the
+    /// limits, and may exceed them slightly.
     pub const fn trusted(bytes: &'a [u8]) -> Self {
         Self {
             rest: bytes,
@@ -72,20 +76,20 @@ impl<'a> Values<'a> {
         }
     }
 
-    /// The bytes that are left.
+    /// Returns the remaining bytes.
     pub const fn rest(&self) -> &'a [u8] {
         self.rest
     }
 
-    /// Whether no bytes are left.
+    /// Returns whether no bytes remain.
     pub const fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
-    /// That no bytes are left.
+    /// Checks that no bytes remain.
     ///
     /// # Errors
-    /// Where there are some.
+    /// Returns [`DecodeError::TrailingBytes`] if bytes remain.
     pub const fn end(&self) -> Result<(), DecodeError> {
         match self.rest.len() {
             0 => Ok(()),
@@ -93,28 +97,28 @@ impl<'a> Values<'a> {
         }
     }
 
-    /// The next value.
+    /// Decodes the next value.
     ///
     /// # Errors
-    /// Where the next bytes are none. They stay.
+    /// Fails if the value is malformed or exceeds the limits. No bytes are consumed in that case.
     #[expect(clippy::should_implement_trait, reason = "each value has its own type")]
     pub fn next<T: DeserializeOwned>(&mut self) -> Result<T, DecodeError> {
         self.next_inside(0)
     }
 
-    /// The next value, which is a part of one that the caller takes apart: so many levels are
-    /// around it.
+    /// Decodes the next value, which is nested `depth` levels deep in a value that the caller is
+    /// parsing.
     ///
     /// # Errors
-    /// Where the next bytes are none. They stay.
+    /// Fails if the value is malformed or exceeds the limits. No bytes are consumed in that case.
     pub fn next_inside<T: DeserializeOwned>(&mut self, depth: u32) -> Result<T, DecodeError> {
         self.next_by(PhantomData, depth)
     }
 
-    /// What `seed` makes of the next value, which has so many levels around it.
+    /// Decodes the next value with `seed`, starting at the nesting level `depth`.
     ///
     /// # Errors
-    /// Where the next bytes are none. They stay.
+    /// Fails if the value is malformed or exceeds the limits. No bytes are consumed in that case.
     pub(crate) fn next_by<S: DeserializeSeed<'a>>(
         &mut self,
         seed: S,
@@ -136,20 +140,20 @@ impl<'a> Values<'a> {
         Ok(value)
     }
 
-    /// Counts an element of a sequence that the caller takes apart.
+    /// Counts one element of a sequence that the caller is parsing.
     ///
     /// # Errors
-    /// Where there are too many.
+    /// Returns [`DecodeError::Unbounded`] if the element limit is exceeded.
     pub fn count(&self) -> Result<(), DecodeError> {
         let counted: Result<(), postcard::Error> = self.bounds.count();
         counted.map_err(|_| DecodeError::Unbounded)
     }
 }
 
-/// What is left.
+/// The depth limit and the remaining element budget.
 #[derive(Debug)]
 struct Bounds {
-    /// So deep values nest.
+    /// The maximum nesting depth.
     levels: u32,
     elements: Cell<usize>,
     are_exceeded: Cell<bool>,
@@ -168,23 +172,23 @@ impl Bounds {
     #[cold]
     fn exceeded<E: Error>(&self) -> E {
         self.are_exceeded.set(true);
-        E::custom("beyond the bounds")
+        E::custom("a decoding limit was exceeded")
     }
 }
 
-/// Stands around all that serde hands to and fro, and knows how deep it is.
+/// A wrapper for serde's deserializers, visitors and accessors that tracks the nesting depth.
 struct Guard<'b, X> {
     inner: X,
     depth: u32,
-    /// The elements are as many as the bytes say, and not as the type says.
+    /// Whether elements are counted, because the input and not the type determines their number.
     counts: bool,
     bounds: &'b Bounds,
 }
 
 impl<'b, X> Guard<'b, X> {
-    /// The same around something else.
+    /// Wraps `inner` at the same depth.
     #[inline(always)]
-    const fn around<Y>(&self, inner: Y) -> Guard<'b, Y> {
+    const fn wrap<Y>(&self, inner: Y) -> Guard<'b, Y> {
         Guard {
             inner,
             depth: self.depth,
@@ -193,16 +197,16 @@ impl<'b, X> Guard<'b, X> {
         }
     }
 
-    /// The same around something else that is inside.
+    /// Wraps `inner` one level deeper. Fails if that exceeds the depth limit.
     #[inline(always)]
-    fn inside<Y, E: Error>(&self, inner: Y) -> Result<Guard<'b, Y>, E> {
+    fn wrap_nested<Y, E: Error>(&self, inner: Y) -> Result<Guard<'b, Y>, E> {
         if self.depth >= self.bounds.levels {
             return Err(self.bounds.exceeded());
         }
         let depth = self.depth + 1;
         Ok(Guard {
             depth,
-            ..self.around(inner)
+            ..self.wrap(inner)
         })
     }
 
@@ -216,7 +220,7 @@ impl<'b, X> Guard<'b, X> {
     }
 }
 
-/// Hands over what has nothing inside.
+/// Forwards the methods for primitive values.
 macro_rules! plain {
     ($($name:ident)*) => {$(
         #[inline(always)]
@@ -235,7 +239,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Guard<'_, D> {
         deserialize_str deserialize_string deserialize_bytes deserialize_byte_buf deserialize_unit deserialize_identifier
     }
 
-    // What is not described by its type the codec refuses.
+    // The codec rejects these methods, because the format is not self-describing.
     plain! { deserialize_any deserialize_ignored_any }
 
     fn deserialize_unit_struct<V: Visitor<'de>>(
@@ -248,7 +252,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Guard<'_, D> {
 
     #[inline(always)]
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
-        let visitor = self.around(visitor);
+        let visitor = self.wrap(visitor);
         self.inner.deserialize_option(visitor)
     }
 
@@ -258,7 +262,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Guard<'_, D> {
         name: &'static str,
         visitor: V,
     ) -> Result<V::Value, D::Error> {
-        let visitor = self.around(visitor);
+        let visitor = self.wrap(visitor);
         self.inner.deserialize_newtype_struct(name, visitor)
     }
 
@@ -266,7 +270,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Guard<'_, D> {
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
         let visitor = Guard {
             counts: true,
-            ..self.around(visitor)
+            ..self.wrap(visitor)
         };
         self.inner.deserialize_seq(visitor)
     }
@@ -275,7 +279,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Guard<'_, D> {
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
         let visitor = Guard {
             counts: true,
-            ..self.around(visitor)
+            ..self.wrap(visitor)
         };
         self.inner.deserialize_map(visitor)
     }
@@ -286,7 +290,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Guard<'_, D> {
         len: usize,
         visitor: V,
     ) -> Result<V::Value, D::Error> {
-        let visitor = self.around(visitor);
+        let visitor = self.wrap(visitor);
         self.inner.deserialize_tuple(len, visitor)
     }
 
@@ -297,7 +301,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Guard<'_, D> {
         len: usize,
         visitor: V,
     ) -> Result<V::Value, D::Error> {
-        let visitor = self.around(visitor);
+        let visitor = self.wrap(visitor);
         self.inner.deserialize_tuple_struct(name, len, visitor)
     }
 
@@ -308,7 +312,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Guard<'_, D> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, D::Error> {
-        let visitor = self.around(visitor);
+        let visitor = self.wrap(visitor);
         self.inner.deserialize_struct(name, fields, visitor)
     }
 
@@ -319,7 +323,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Guard<'_, D> {
         variants: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, D::Error> {
-        let visitor = self.around(visitor);
+        let visitor = self.wrap(visitor);
         self.inner.deserialize_enum(name, variants, visitor)
     }
 
@@ -329,7 +333,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Guard<'_, D> {
     }
 }
 
-/// Only what the codec gives to those who ask for something with something inside.
+/// Implements only the methods that the codec calls for compound values.
 impl<'de, V: Visitor<'de>> Visitor<'de> for Guard<'_, V> {
     type Value = V::Value;
 
@@ -344,33 +348,33 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Guard<'_, V> {
 
     #[inline(always)]
     fn visit_some<D: Deserializer<'de>>(self, inside: D) -> Result<V::Value, D::Error> {
-        let inside = self.inside(inside)?;
+        let inside = self.wrap_nested(inside)?;
         self.inner.visit_some(inside)
     }
 
     #[inline(always)]
     fn visit_newtype_struct<D: Deserializer<'de>>(self, inside: D) -> Result<V::Value, D::Error> {
-        let inside = self.inside(inside)?;
+        let inside = self.wrap_nested(inside)?;
         self.inner.visit_newtype_struct(inside)
     }
 
     #[inline(always)]
     fn visit_seq<A: SeqAccess<'de>>(self, elements: A) -> Result<V::Value, A::Error> {
         let counts = self.counts;
-        let elements = self.inside(elements)?;
+        let elements = self.wrap_nested(elements)?;
         self.inner.visit_seq(Guard { counts, ..elements })
     }
 
     #[inline(always)]
     fn visit_map<A: MapAccess<'de>>(self, entries: A) -> Result<V::Value, A::Error> {
         let counts = self.counts;
-        let entries = self.inside(entries)?;
+        let entries = self.wrap_nested(entries)?;
         self.inner.visit_map(Guard { counts, ..entries })
     }
 
     #[inline(always)]
     fn visit_enum<A: EnumAccess<'de>>(self, variant: A) -> Result<V::Value, A::Error> {
-        let variant = self.inside(variant)?;
+        let variant = self.wrap_nested(variant)?;
         self.inner.visit_enum(variant)
     }
 }
@@ -380,7 +384,7 @@ impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Guard<'_, S> {
 
     #[inline(always)]
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<S::Value, D::Error> {
-        let deserializer = self.around(deserializer);
+        let deserializer = self.wrap(deserializer);
         self.inner.deserialize(deserializer)
     }
 }
@@ -393,7 +397,7 @@ impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Guard<'_, A> {
         &mut self,
         seed: S,
     ) -> Result<Option<S::Value>, A::Error> {
-        let seed = self.around(seed);
+        let seed = self.wrap(seed);
         let element = self.inner.next_element_seed(seed)?;
         self.count(&element)?;
         Ok(element)
@@ -413,7 +417,7 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Guard<'_, A> {
         &mut self,
         seed: S,
     ) -> Result<Option<S::Value>, A::Error> {
-        let seed = self.around(seed);
+        let seed = self.wrap(seed);
         let key = self.inner.next_key_seed(seed)?;
         self.count(&key)?;
         Ok(key)
@@ -421,7 +425,7 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Guard<'_, A> {
 
     #[inline(always)]
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, A::Error> {
-        let seed = self.around(seed);
+        let seed = self.wrap(seed);
         self.inner.next_value_seed(seed)
     }
 
@@ -440,9 +444,9 @@ impl<'de, 'b, A: EnumAccess<'de>> EnumAccess<'de> for Guard<'b, A> {
         self,
         seed: S,
     ) -> Result<(S::Value, Self::Variant), A::Error> {
-        let around = self.around(());
+        let guard = self.wrap(());
         let (name, variant) = self.inner.variant_seed(seed)?;
-        Ok((name, around.around(variant)))
+        Ok((name, guard.wrap(variant)))
     }
 }
 
@@ -456,13 +460,13 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Guard<'_, A> {
 
     #[inline(always)]
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, A::Error> {
-        let seed = self.around(seed);
+        let seed = self.wrap(seed);
         self.inner.newtype_variant_seed(seed)
     }
 
     #[inline(always)]
     fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, A::Error> {
-        let visitor = self.around(visitor);
+        let visitor = self.wrap(visitor);
         self.inner.tuple_variant(len, visitor)
     }
 
@@ -472,7 +476,7 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Guard<'_, A> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, A::Error> {
-        let visitor = self.around(visitor);
+        let visitor = self.wrap(visitor);
         self.inner.struct_variant(fields, visitor)
     }
 }
@@ -557,7 +561,7 @@ mod tests {
         #[test]
         fn other_bytes_are_refused_alike(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
             let (bounded, plain) = (decode_bounded::<Shape>(&bytes), decode::<Shape>(&bytes));
-            // Numbers that are none are not equal to themselves.
+            // Compare the debug output, because NaN is not equal to itself.
             prop_assert_eq!(format!("{bounded:?}"), format!("{plain:?}"));
         }
     }
@@ -576,7 +580,7 @@ mod tests {
         next: Option<Box<Chain>>,
     }
 
-    /// The levels that so many times `branch` and then `leaf` may have.
+    /// Returns the maximum number of repetitions of `branch` before `leaf` that can be decoded.
     fn deepest<T: DeserializeOwned>(branch: &[u8], leaf: u8) -> usize {
         let decoded = |times: usize| {
             let bytes = [branch.repeat(times), vec![leaf]].concat();
@@ -590,10 +594,10 @@ mod tests {
 
     #[test]
     fn no_value_nests_deeper_than_the_bound() {
-        // One level is the leaf's.
+        // The leaf uses one level.
         let most = DEPTH_MAX as usize - 1;
         assert_eq!(deepest::<Nested>(&[1], 0), most);
-        // The fields of the variant, and the elements of what is in one.
+        // The fields of a variant and the elements of a container each add a level.
         assert_eq!(deepest::<Nested>(&[2, 9, 1], 0), most / 3);
         assert_eq!(deepest::<Nested>(&[3, 1, 9], 0), most / 3);
         assert_eq!(deepest::<Nested>(&[4, 1], 0), most / 2);
@@ -612,7 +616,7 @@ mod tests {
         assert_eq!(refused, Err(DecodeError::Unbounded));
         let refused = decode_bounded::<BTreeMap<Unit, ()>>(&units(usize::MAX));
         assert_eq!(refused, Err(DecodeError::Unbounded));
-        // Those of all values are counted.
+        // The element limit is shared by all values.
         let twice = units(FREE_ELEMENTS / 2 + 10).repeat(2);
         let mut values = Values::new(&twice);
         values.next::<Vec<Unit>>().unwrap();

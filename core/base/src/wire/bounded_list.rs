@@ -5,11 +5,11 @@ use std::marker::PhantomData;
 
 use serde::de::{Deserialize, Deserializer, Error, SeqAccess, Visitor};
 
-/// Elements for which room is made before any was decoded.
+/// The maximum number of elements for which memory is reserved before any are decoded.
 const PREALLOCATED_MAX: usize = 16;
 
-/// Decodes a list of at most `MAX` elements. Memory grows with the elements that are there, never with
-/// the length that is claimed.
+/// Decodes a list of at most `MAX` elements. Memory usage grows with the decoded elements, not with
+/// the declared length.
 pub fn vec<'de, D, T, const MAX: usize>(deserializer: D) -> Result<Vec<T>, D::Error>
 where
     D: Deserializer<'de>,

@@ -1,15 +1,16 @@
-//! Bytes that are read where they have arrived, packet by packet.
+//! Zero-copy reading of bytes that arrived in several packets.
 
 use std::collections::{VecDeque, vec_deque};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// Bytes in chunks that lie apart in memory. What lies within one chunk is [taken](Buf::copy_to_bytes) without a copy.
+/// A buffer of non-contiguous chunks. [Reading](Buf::copy_to_bytes) a range within one chunk does
+/// not copy.
 #[derive(Clone, Debug, Default)]
 pub struct Chunks {
-    /// Empty only where all is.
+    /// The first chunk, which is empty only if the whole buffer is empty.
     first: Bytes,
-    /// None is empty.
+    /// The remaining chunks, which are never empty.
     later: VecDeque<Bytes>,
     later_len: usize,
 }
@@ -25,9 +26,9 @@ impl Chunks {
         }
     }
 
-    /// Takes the first `len` bytes, of which there are enough, without a copy.
+    /// Splits off the first `len` bytes without copying. Panics if there are fewer bytes.
     pub(super) fn split_to(&mut self, mut len: usize) -> Self {
-        assert!(len <= self.remaining(), "so many bytes are there");
+        assert!(len <= self.remaining(), "the length exceeds the remaining bytes");
         let mut front = Self::default();
         while len > 0 {
             let part = self.copy_to_bytes(len.min(self.first.len()));
@@ -37,7 +38,7 @@ impl Chunks {
         front
     }
 
-    /// Reads the bytes, and leaves them where they are.
+    /// Returns a reader that does not consume the bytes.
     pub fn peek(&self) -> impl Buf {
         Peek {
             first: &self.first,
@@ -46,14 +47,14 @@ impl Chunks {
         }
     }
 
-    /// All bytes in one piece: a copy, where they are in several.
+    /// Returns the bytes as one contiguous buffer. Copies them if there are several chunks.
     pub fn into_bytes(mut self) -> Bytes {
         self.copy_to_bytes(self.remaining())
     }
 
-    /// Goes on to the next chunk, and then `len` bytes further.
+    /// Discards the first chunk and `len` further bytes.
     fn advance_beyond_first(&mut self, mut len: usize) {
-        assert!(len <= self.later_len, "so many bytes are there");
+        assert!(len <= self.later_len, "the length exceeds the remaining bytes");
         self.first = Bytes::new();
         while let Some(mut next) = self.later.pop_front() {
             self.later_len -= next.len();
@@ -66,14 +67,14 @@ impl Chunks {
         }
     }
 
-    /// Takes `len` bytes that do not end before the first chunk does.
+    /// Removes and returns `len` bytes, which include the whole first chunk.
     fn take_beyond_first(&mut self, len: usize) -> Bytes {
         if len == self.first.len() {
             let first = std::mem::take(&mut self.first);
             self.advance_beyond_first(0);
             return first;
         }
-        assert!(len <= self.remaining(), "so many bytes are there");
+        assert!(len <= self.remaining(), "the length exceeds the remaining bytes");
         let mut gathered = BytesMut::with_capacity(len);
         gathered.put(self.take(len));
         gathered.freeze()
@@ -118,7 +119,7 @@ impl Buf for Chunks {
     }
 }
 
-/// The bytes of [`Chunks`] that are left to be read.
+/// A non-consuming cursor over [`Chunks`].
 struct Peek<'a> {
     first: &'a [u8],
     later: vec_deque::Iter<'a, Bytes>,

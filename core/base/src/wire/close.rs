@@ -1,13 +1,14 @@
-//! Why a connection or a stream was closed, as a number that both ends understand.
+//! Error codes for closing connections and streams.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Why a connection or a stream was closed.
+/// The reason why a connection or a stream was closed.
 ///
-/// The number travels in QUIC's application error codes. Codes below 1,000 concern the connection; each
-/// subsystem has a range of its own above (streams 10,000, functions 20,000, groups 30,000).
+/// The number is sent as a QUIC application error code. Codes below 1,000 concern the connection.
+/// Each subsystem has its own range: streams from 10,000, functions from 20,000 and groups from
+/// 30,000.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct CloseCode(u32);
@@ -17,7 +18,7 @@ macro_rules! codes {
         impl CloseCode {
             $($(#[$doc])* pub const $name: Self = Self($code);)*
 
-            /// What the code means, in words; `None` for a code that this version does not know.
+            /// Returns a description of the code, or `None` if this version does not know the code.
             #[must_use]
             pub const fn meaning(self) -> Option<&'static str> {
                 match self.0 {
@@ -30,70 +31,70 @@ macro_rules! codes {
 }
 
 codes! {
-    /// No code was given, as when a handle was dropped.
+    /// No code was specified, for example because a handle was dropped.
     NONE = 0, "no reason given";
-    /// The dialer offers a protocol that the acceptor does not speak.
+    /// The acceptor does not support the protocol that the dialer requested.
     WRONG_ALPN = 100, "unknown protocol";
-    /// The operation was given up.
+    /// The operation was cancelled.
     CANCELLED = 102, "cancelled";
     /// The peer could not prove the network id and secret.
     NOT_ADMITTED = 103, "not admitted: the network id or secret differs";
     /// The two ends have no protocol version in common.
     WRONG_VERSION = 104, "no common protocol version";
-    /// Another connection of the same peer and protocol takes the place of this one.
+    /// Another connection with the same peer and protocol has replaced this connection.
     REPLACED = 105, "replaced by another connection";
-    /// Nothing used the connection for a while.
+    /// The connection was idle for too long.
     IDLE = 106, "idle";
-    /// All is done.
+    /// The operation completed successfully.
     SUCCESS = 200, "success";
-    /// The node shuts down in good order.
+    /// The node is shutting down gracefully.
     GRACEFUL_SHUTDOWN = 204, "graceful shutdown";
-    /// The peer has broken the protocol.
+    /// The peer has violated the protocol.
     PROTOCOL_VIOLATION = 400, "protocol violation";
-    /// The peer is not known here.
+    /// The node does not know the peer.
     UNKNOWN_PEER = 401, "unknown peer";
-    /// The peer did not say what was due in time.
+    /// The peer did not send an expected message in time.
     TIMED_OUT = 408, "timed out";
-    /// A frame is longer than the protocol allows.
+    /// A frame exceeds the maximum length of the protocol.
     FRAME_TOO_LARGE = 413, "frame too large";
-    /// The node has no room for more of it.
+    /// The node has reached a capacity limit.
     TOO_MANY = 429, "too many";
-    /// No producer of this stream is here.
+    /// The node has no producer for this stream.
     STREAM_NOT_FOUND = 10_404, "no such stream";
     /// The producer does not accept this consumer.
     STREAM_REJECTED = 10_403, "the producer does not accept this consumer";
-    /// Producer and consumer disagree about the type of the stream's messages.
-    STREAM_SCHEMA_DIFFERS = 10_409, "the types of the stream's messages differ";
-    /// The producer serves as many consumers as it may.
-    STREAM_NO_CAPACITY = 10_429, "the producer has no place for another consumer";
+    /// The producer and the consumer have incompatible message types.
+    STREAM_SCHEMA_DIFFERS = 10_409, "the message types of the stream are incompatible";
+    /// The producer has reached its maximum number of consumers.
+    STREAM_NO_CAPACITY = 10_429, "the producer has reached its consumer limit";
     /// The consumer reads too slowly.
     STREAM_TOO_SLOW = 10_413, "the consumer is too slow";
     /// The producer has ended.
     STREAM_ENDED = 10_410, "the producer has ended";
     /// The ticket of the peer expired or was rejected during a call.
     CALL_TICKET_EXPIRED = 20_403, "the ticket expired during the call";
-    /// The peer does not prove a group's key.
-    GROUP_NOT_PROVED = 30_401, "the proof of the group's key is wrong";
-    /// The peer does not prove that it may write to a group, though it says so.
-    GROUP_WRITE_NOT_PROVED = 30_402, "the proof of the group's write key is wrong";
-    /// The peer has said in a group what only those say who may write, and has not proved that it may.
-    GROUP_NOT_WRITER = 30_403, "what only writers say, from a member that may only read";
-    /// This node is not in the group.
+    /// The peer failed to prove that it knows the group key.
+    GROUP_NOT_PROVED = 30_401, "invalid proof of the group key";
+    /// The peer claimed write access to a group, but failed to prove that it knows the write key.
+    GROUP_WRITE_NOT_PROVED = 30_402, "invalid proof of the group's write key";
+    /// The peer sent a group message that requires write access, which the peer has not proved.
+    GROUP_NOT_WRITER = 30_403, "a read-only member sent a message that requires write access";
+    /// The node is not a member of the group.
     GROUP_NOT_MEMBER = 30_404, "not a member of this group";
-    /// The peer has no ticket that lets it into a group, or no longer.
-    GROUP_TICKET_REJECTED = 30_406, "no ticket that lets the node into the group";
-    /// A message of a group came from a peer that was never offered a bond in it.
-    GROUP_NOT_BONDED = 30_409, "a message of a group without a bond";
+    /// The peer has no valid ticket for the group.
+    GROUP_TICKET_REJECTED = 30_406, "no valid ticket for the group";
+    /// A peer sent a group message although it was never offered a bond in that group.
+    GROUP_NOT_BONDED = 30_409, "received a group message without a bond";
 }
 
 impl CloseCode {
-    /// The code with this number.
+    /// Creates a code from its number.
     #[must_use]
     pub const fn from_u32(code: u32) -> Self {
         Self(code)
     }
 
-    /// The number of the code.
+    /// Returns the number of the code.
     #[must_use]
     pub const fn as_u32(self) -> u32 {
         self.0

@@ -1,91 +1,101 @@
-//! Values to bytes and back.
+//! Encoding and decoding of values with postcard.
 
 use bytes::BytesMut;
 use postcard::ser_flavors::Flavor;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// A value cannot be encoded. Nothing was sent or written.
+/// The error returned if a value cannot be encoded. Nothing was sent or written.
 ///
-/// The encoding has no names in it, so that it cannot carry all that serde can tell.
+/// The wire format is not self-describing, so it does not support every serde attribute.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum EncodeError {
-    /// Its `Serialize` fails.
+    /// The `Serialize` implementation returned an error.
     #[error("the value cannot be encoded: {0}")]
     Failed(postcard::Error),
-    /// A field is left out of this value, by `#[serde(skip_serializing_if)]`.
+    /// The value omits a field because of `#[serde(skip_serializing_if)]`.
     #[error(
-        "`{field}` of `{of}` is left out, and what follows would be read in its place: remove `skip_serializing_if` there"
+        "field `{field}` of `{of}` is skipped, which the format does not support; remove \
+         `skip_serializing_if`"
     )]
     FieldLeftOut {
-        /// The struct or variant.
+        /// The name of the struct or variant.
         of: &'static str,
-        /// The field.
+        /// The name of the field.
         field: &'static str,
     },
-    /// A map or sequence does not say how long it is. Structs do so that have a field with `#[serde(flatten)]`.
+    /// The length of a map or sequence is not known in advance. This includes structs that have a
+    /// field with `#[serde(flatten)]`.
     #[error(
-        "a map or sequence does not say how long it is: remove `flatten`, or collect it before it is sent"
+        "a map or sequence has an unknown length; remove `flatten`, or collect the elements \
+         before sending"
     )]
     UnknownLength,
-    /// The type asks the data what they are, as with `#[serde(untagged)]`, `#[serde(tag = "..")]` and `#[serde(flatten)]`.
+    /// The type requires a self-describing format, as with `#[serde(untagged)]`,
+    /// `#[serde(tag = "..")]` and `#[serde(flatten)]`.
     #[error(
-        "`{of}` cannot be read back, since the bytes do not say what they are: remove `untagged`, `tag` or `flatten`"
+        "`{of}` cannot be read back, because the format is not self-describing; remove \
+         `untagged`, `tag` or `flatten`"
     )]
     SelfDescribing {
-        /// The type, or the one that it is in.
+        /// The name of the type, or of a type that contains it.
         of: Box<str>,
     },
-    /// A variant would be read as another one, since one before it has `#[serde(skip)]`.
+    /// A variant would be decoded as a different variant, because an earlier variant has
+    /// `#[serde(skip)]`.
     #[error(
-        "`{of}::{variant}` would be read as another variant: move those with `skip` to the end of the enum"
+        "`{of}::{variant}` would be decoded as another variant; move variants with `skip` to the \
+         end of the enum"
     )]
     VariantShifted {
-        /// The enum.
+        /// The name of the enum.
         of: &'static str,
-        /// The first variant that was found to be.
+        /// The name of an affected variant.
         variant: &'static str,
     },
-    /// The type's own `Deserialize` does not take what its `Serialize` gives.
+    /// The type's `Deserialize` implementation rejects the output of its `Serialize`
+    /// implementation.
     #[error("`{of}` cannot be read back: {error}")]
     Unreadable {
-        /// The type.
+        /// The name of the type.
         of: Box<str>,
-        /// Why.
+        /// The decoding error.
         error: DecodeError,
     },
-    /// The type's own `Deserialize` makes another value of what its `Serialize` gives.
+    /// Decoding the encoded value produces a different value.
     #[error("`{of}` is read back as another value: its `Serialize` and `Deserialize` do not match")]
     OtherValue {
-        /// The type.
+        /// The name of the type.
         of: Box<str>,
     },
-    /// The type's own code panics.
-    #[error("the code of its type panics when the value is encoded, or read back")]
+    /// The type's `Serialize` or `Deserialize` implementation panicked.
+    #[error("the value's `Serialize` or `Deserialize` implementation panicked")]
     Panicked,
 }
 
-/// Bytes are not an encoded value of the expected type.
+/// The error returned if bytes are not an encoded value of the expected type.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DecodeError {
-    /// They end early, or some part is not what it must be.
+    /// The input is truncated or contains an invalid value.
     #[error("the bytes are not a value of the expected type: {0}")]
     Malformed(postcard::Error),
-    /// More follows the value.
-    #[error("{0} bytes follow the value")]
+    /// The value is followed by this number of extra bytes.
+    #[error("{0} trailing bytes after the value")]
     TrailingBytes(usize),
-    /// They nest deeper than 256 levels, or stand for a million elements more than there are bytes. Only where a type is not ours:
-    /// see [`decode_bounded`](super::decode_bounded).
+    /// The value is nested more than 256 levels deep, or has over a million more elements than the
+    /// input has bytes. These limits apply to application types. See
+    /// [`decode_bounded`](super::decode_bounded).
     #[error("the value nests too deeply, or has far more elements than bytes")]
     Unbounded,
 }
 
-/// The encoding of `value`.
+/// Encodes `value`.
 ///
 /// # Errors
-/// [`EncodeError`] where the type cannot be encoded; our own messages always can.
+/// Returns [`EncodeError::Failed`] if serialization fails, which never happens for Smalti's own
+/// messages.
 pub fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, EncodeError> {
     postcard::to_stdvec(value).map_err(EncodeError::Failed)
 }
@@ -93,7 +103,8 @@ pub fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, EncodeError> 
 /// Appends the encoding of `value` to `out`.
 ///
 /// # Errors
-/// [`EncodeError`]; `out` then ends with a part of the encoding, which the caller cuts off.
+/// Returns [`EncodeError::Failed`] if serialization fails. `out` may then end with a partial
+/// encoding, which the caller must truncate.
 pub fn encode_into<T: Serialize + ?Sized>(
     value: &T,
     out: &mut BytesMut,
@@ -101,21 +112,22 @@ pub fn encode_into<T: Serialize + ?Sized>(
     postcard::serialize_with_flavor(value, Appender(out)).map_err(EncodeError::Failed)
 }
 
-/// How many bytes the encoding of `value` has.
+/// Returns the length of the encoding of `value` in bytes.
 ///
 /// # Errors
-/// [`EncodeError`] where the type cannot be encoded.
+/// Returns [`EncodeError::Failed`] if serialization fails.
 pub fn encoded_len<T: Serialize + ?Sized>(value: &T) -> Result<usize, EncodeError> {
     postcard::serialize_with_flavor(value, postcard::ser_flavors::Size::default())
         .map_err(EncodeError::Failed)
 }
 
-/// Whether the encoding of `value` is `bytes`. Nothing is allocated, and the first byte that differs is the end.
+/// Returns whether the encoding of `value` equals `bytes`. The comparison does not allocate, and
+/// stops at the first difference.
 pub fn is_encoded_as<T: Serialize + ?Sized>(value: &T, bytes: &[u8]) -> bool {
     postcard::serialize_with_flavor(value, Comparer(bytes)) == Ok(true)
 }
 
-/// Compares what is written with the bytes that are left.
+/// A postcard flavor that compares the output with the remaining expected bytes.
 struct Comparer<'a>(&'a [u8]);
 
 impl Flavor for Comparer<'_> {
@@ -144,8 +156,9 @@ impl Flavor for Comparer<'_> {
     }
 }
 
-/// Appends slices whole, where postcard's own flavor for growing buffers goes byte by byte. Inlined into the types of
-/// other crates, for which it is called for each field.
+/// A postcard flavor that appends whole slices. Postcard's own flavor for growable buffers appends
+/// one byte at a time. The methods are inlined, because types in other crates call them for each
+/// field.
 struct Appender<'a>(&'a mut BytesMut);
 
 impl Flavor for Appender<'_> {
@@ -153,7 +166,7 @@ impl Flavor for Appender<'_> {
 
     #[inline]
     fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
-        // `put_u8` is not inlined, and calls `memcpy` for the one byte.
+        // `put_u8` is not inlined, and calls `memcpy` for a single byte.
         self.0.extend_from_slice(&[byte]);
         Ok(())
     }
@@ -170,10 +183,10 @@ impl Flavor for Appender<'_> {
     }
 }
 
-/// The value that `bytes` encode, all of them.
+/// Decodes a value from all of `bytes`.
 ///
 /// # Errors
-/// [`DecodeError`] for any other bytes.
+/// Returns a [`DecodeError`] if the value is malformed or is followed by more bytes.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     let (value, rest) = postcard::take_from_bytes(bytes).map_err(DecodeError::Malformed)?;
     if rest.is_empty() {

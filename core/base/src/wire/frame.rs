@@ -1,4 +1,4 @@
-//! Frames: a length in front of each message on a stream.
+//! Length-prefixed framing of messages on a stream.
 
 use bytes::{Buf, Bytes, BytesMut};
 use serde::Serialize;
@@ -6,34 +6,35 @@ use serde::Serialize;
 use super::chunks::Chunks;
 use super::codec::{EncodeError, encode_into};
 
-/// Chunks shorter than this are copied: one that is kept as it came keeps the whole packet that it came in,
-/// and a peer may put one byte into each.
+/// The length below which a chunk is copied. Retaining a chunk retains its whole packet, and a peer
+/// could send one byte per packet.
 const COPIED_LEN_MAX: usize = 256;
 
-/// The length field: four bytes, little endian.
+/// The size of the length prefix, which is a little-endian `u32`.
 pub const FRAME_HEADER_LEN: usize = 4;
 
-/// A frame cannot be sent or taken.
+/// The error returned if a frame cannot be sent or received.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum FrameError {
-    /// It is longer than the protocol allows.
-    #[error("a frame of {len} bytes is longer than the {max} that the protocol allows")]
+    /// The frame exceeds the maximum length of the protocol.
+    #[error("a frame of {len} bytes exceeds the maximum of {max} bytes")]
     TooLarge {
-        /// Its length in bytes, as announced.
+        /// The declared length of the frame in bytes.
         len: usize,
         /// The limit in bytes.
         max: usize,
     },
-    /// Its value cannot be encoded.
+    /// The message cannot be encoded.
     #[error(transparent)]
     Encode(#[from] EncodeError),
 }
 
-/// Appends `value` as one frame of at most `max` bytes to `out`. On an error `out` is as before.
+/// Appends `value` to `out` as one frame of at most `max` bytes.
 ///
 /// # Errors
-/// [`FrameError`] where the value does not fit or cannot be encoded.
+/// Returns a [`FrameError`] if the value is too large or cannot be encoded. `out` is then
+/// unchanged.
 pub fn encode_frame<T: Serialize + ?Sized>(
     value: &T,
     max: usize,
@@ -55,21 +56,20 @@ pub fn encode_frame<T: Serialize + ?Sized>(
     Ok(())
 }
 
-/// Appends `message`, which is encoded already, as one frame of at most `max` bytes to `out`. On an error
-/// `out` is as before.
+/// Appends the encoded `message` to `out` as one frame of at most `max` bytes.
 ///
 /// # Errors
-/// [`FrameError::TooLarge`] where it does not fit.
+/// Returns [`FrameError::TooLarge`] if the message is too large. `out` is then unchanged.
 pub fn append_frame(message: &[u8], max: usize, out: &mut BytesMut) -> Result<(), FrameError> {
     append_header(message.len(), max, out)?;
     out.extend_from_slice(message);
     Ok(())
 }
 
-/// Appends the beginning of a frame of `len` bytes, which has to follow, to `out`. On an error `out` is as before.
+/// Appends the header of a frame of `len` bytes to `out`. The caller must append the payload.
 ///
 /// # Errors
-/// [`FrameError::TooLarge`] where that is more than `max`.
+/// Returns [`FrameError::TooLarge`] if `len` exceeds `max`. `out` is then unchanged.
 pub fn append_header(len: usize, max: usize, out: &mut BytesMut) -> Result<(), FrameError> {
     match u32::try_from(len) {
         Ok(header) if len <= max => {
@@ -80,21 +80,21 @@ pub fn append_header(len: usize, max: usize, out: &mut BytesMut) -> Result<(), F
     }
 }
 
-/// Cuts a stream of chunks into frames. Holds at most one incomplete frame and what was pushed after it.
+/// A buffer that splits a stream of chunks into frames.
 ///
-/// A frame that lies within one chunk is given without copying. The buffer grows with what has arrived,
-/// never with what a length field announces.
+/// A frame that lies within one chunk is returned without copying. The buffer grows only with the
+/// received bytes, never with the length that a header declares.
 #[derive(Debug)]
 pub struct FrameBuffer {
-    /// The bytes that have arrived and are not given out yet, in order.
+    /// The received bytes that have not been returned yet, in order.
     chunks: Chunks,
-    /// Small chunks that came after those, copied together.
+    /// Small chunks that follow `chunks`, copied into one buffer.
     tail: BytesMut,
     frame_len_max: usize,
 }
 
 impl FrameBuffer {
-    /// An empty buffer for frames of at most `frame_len_max` bytes.
+    /// Creates an empty buffer for frames of at most `frame_len_max` bytes.
     #[must_use]
     pub fn new(frame_len_max: usize) -> Self {
         Self {
@@ -104,12 +104,12 @@ impl FrameBuffer {
         }
     }
 
-    /// Frames that were not given out yet may have so many bytes.
+    /// Sets the maximum length of all frames that have not been returned yet.
     pub const fn set_len_max(&mut self, frame_len_max: usize) {
         self.frame_len_max = frame_len_max;
     }
 
-    /// Appends what has arrived.
+    /// Appends a received chunk.
     pub fn push(&mut self, chunk: Bytes) {
         if chunk.len() < COPIED_LEN_MAX {
             self.tail.extend_from_slice(&chunk);
@@ -131,31 +131,34 @@ impl FrameBuffer {
         self.chunks.remaining() + self.tail.len()
     }
 
-    /// True where nothing has arrived that was not given out.
+    /// Returns whether no bytes are buffered.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         !self.chunks.has_remaining() && self.tail.is_empty()
     }
 
-    /// The next whole frame, without its length field; `None` until more arrives.
+    /// Returns the payload of the next frame, or `None` if the frame is incomplete.
     ///
     /// # Errors
-    /// [`FrameError::TooLarge`], now and for ever, once a longer frame is announced.
+    /// Returns [`FrameError::TooLarge`] if the header exceeds the limit. The header is not
+    /// consumed, so later calls fail too.
     pub fn next_frame(&mut self) -> Result<Option<Bytes>, FrameError> {
         let len = self.begin_frame()?;
         Ok(len.map(|len| self.chunks.copy_to_bytes(len)))
     }
 
-    /// The same as [`next_frame`](Self::next_frame), in the chunks that it has arrived in: nothing is copied.
+    /// Returns the next frame like [`next_frame`](Self::next_frame), but as its original chunks,
+    /// without copying.
     ///
     /// # Errors
-    /// As [`next_frame`](Self::next_frame).
+    /// Returns [`FrameError::TooLarge`] if the header exceeds the limit.
     pub fn next_frame_in_chunks(&mut self) -> Result<Option<Chunks>, FrameError> {
         let len = self.begin_frame()?;
         Ok(len.map(|len| self.chunks.split_to(len)))
     }
 
-    /// Takes the length field of the next frame, where all of that frame has arrived.
+    /// Consumes the header of the next frame and returns its length, if the whole frame has
+    /// arrived.
     fn begin_frame(&mut self) -> Result<Option<usize>, FrameError> {
         let (len, arrived) = {
             let mut arrived = self.chunks.peek().chain(&self.tail[..]);

@@ -1,4 +1,4 @@
-//! The first frame each way on every connection.
+//! The admission handshake, which is the first frame in each direction on every connection.
 
 use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Serialize};
@@ -10,30 +10,32 @@ use crate::id::{Incarnation, NetworkId, PeerId, derive_once};
 use crate::time::Duration;
 use crate::wire::Side;
 
-/// The longest hello, in bytes.
+/// The maximum length of a hello in bytes.
 pub const HELLO_LEN_MAX: usize = 4 * 1_024;
 
-/// How long a hello is waited for, at either end.
+/// The time for which each side waits for the peer's hello.
 pub const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The label under which the keying material of admission proofs is exported.
+/// The TLS exporter label for the keying material of admission proofs.
 pub const HELLO_EXPORTER_LABEL: &[u8] = b"EXPORTER-smalti-hello";
 
-/// The version of everything on the wire that has no version of its own. Two nodes understand each other
-/// where their ranges overlap. To raise `min` ends upgrades node by node from the versions below it.
+/// The supported versions of all wire formats that are not versioned separately.
+///
+/// Two nodes are compatible if their ranges overlap. Raising `min` prevents rolling upgrades from
+/// older versions.
 pub const WIRE_VERSIONS: VersionRange = VersionRange { min: 10, max: 10 };
 
-/// A range of wire versions, both ends included.
+/// An inclusive range of wire protocol versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionRange {
-    /// The oldest version understood.
+    /// The oldest supported version.
     pub min: u16,
-    /// The newest version understood.
+    /// The newest supported version.
     pub max: u16,
 }
 
 impl VersionRange {
-    /// The newest version that both understand.
+    /// Returns the newest version in both ranges, or `None` if the ranges do not overlap.
     #[must_use]
     pub fn newest_common(self, other: Self) -> Option<u16> {
         let newest = self.max.min(other.max);
@@ -43,38 +45,39 @@ impl VersionRange {
 
 /// The first message in each direction, which proves that the sender belongs to the network.
 ///
-/// It never contains the network id, because the id alone admits a peer to a network without a
+/// A hello never contains the network id, because the id alone admits a peer to a network without a
 /// secret. The layout must not change, so that nodes of any two versions can report the mismatch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The versions that the sender understands.
+    /// The versions that the sender supports.
     pub versions: VersionRange,
-    /// The sender's run.
+    /// The sender's incarnation.
     pub incarnation: Incarnation,
     /// The proof that the sender knows the network id, and the secret if the network has one.
     pub proof: [u8; 32],
 }
 
-/// What both ends of one connection know, and a proof is bound to.
+/// The properties of a connection to which a proof is bound. Both sides know them.
 #[derive(Clone, Copy, Debug)]
 pub struct HelloContext {
-    /// The network of the judging node.
+    /// The network of the local node.
     pub network: NetworkId,
-    /// Keying material of the connection, under [`HELLO_EXPORTER_LABEL`].
+    /// The keying material that is exported from the connection with [`HELLO_EXPORTER_LABEL`].
     pub exporter: [u8; 32],
-    /// The peer that has dialled.
+    /// The peer that initiated the connection.
     pub dialer: PeerId,
-    /// The peer that was dialled.
+    /// The peer that accepted the connection.
     pub acceptor: PeerId,
 }
 
-/// Why a peer's hello is refused.
+/// The reason why a peer's handshake was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum HelloError {
     /// The two ends have no wire version in common.
     #[error(
-        "the peer's version of Smalti speaks wire versions {} to {}, this node's {} to {}; upgrade the older one",
+        "the peer supports wire versions {} to {}, but this node supports {} to {}; upgrade \
+         Smalti on the older node",
         theirs.min, theirs.max, ours.min, ours.max
     )]
     WrongVersion {
@@ -89,7 +92,7 @@ pub enum HelloError {
 }
 
 impl HelloError {
-    /// The code with which the connection is closed.
+    /// Returns the code with which the connection is closed.
     #[must_use]
     pub const fn close_code(self) -> CloseCode {
         match self {
@@ -132,7 +135,8 @@ impl Hello {
         let proves = |secret: &NetworkSecret| secret.verify(peer_side, context, &self.proof);
         let proved = secrets.iter().find(|secret| proves(secret));
         let is_open = secrets.is_empty() && proves(&NetworkSecret::open(context.network));
-        // The proof is checked first, so that a stranger does not learn this node's versions.
+        // The proof is checked first, so that an unauthenticated peer does not learn this node's
+        // versions.
         if proved.is_none() && !is_open {
             return Err(HelloError::NotAdmitted);
         }
@@ -146,18 +150,21 @@ impl Hello {
     }
 }
 
-/// What nodes of a closed network share. Erased from memory when dropped, never shown and never sent.
+/// The key that the nodes of a private network share. It is zeroized on drop, and is never printed
+/// or sent.
 ///
-/// Only a slow hash of the text is kept: a proof that was seen allows guesses at the text, and each guess
-/// costs [`STRETCH_ROUNDS`](Self::STRETCH_ROUNDS) rounds. Choose a text that cannot be guessed all the same.
+/// Only a slow hash of the secret string is stored. An observed proof allows an offline guessing
+/// attack, in which each guess costs [`STRETCH_ROUNDS`](Self::STRETCH_ROUNDS) rounds. The string
+/// must nevertheless be hard to guess.
 #[derive(Clone, Zeroize, ZeroizeOnDrop)]
 pub struct NetworkSecret([u8; 32]);
 
 impl NetworkSecret {
-    /// Rounds of PBKDF2-HMAC-SHA256 (RFC 8018, section 5.2): tens of milliseconds at a node's start.
+    /// The number of PBKDF2-HMAC-SHA256 rounds (RFC 8018, section 5.2), which take tens of
+    /// milliseconds at startup.
     pub const STRETCH_ROUNDS: u32 = 100_000;
 
-    /// Derives the secret of `network` from `text`. Takes tens of milliseconds of CPU.
+    /// Derives the key of `network` from `text`. This takes tens of milliseconds of CPU time.
     #[must_use]
     pub fn new(text: &str, network: NetworkId) -> Self {
         Self(derive_once(text, network, || {
@@ -180,16 +187,16 @@ impl NetworkSecret {
         ))
     }
 
-    /// The proof that the end at `side` of the connection knows the secret.
+    /// Returns the proof that the node at `side` of the connection knows the secret.
     ///
-    /// It is bound to the connection by the exporter, so it cannot be replayed on another, and to the side
-    /// and both identities, so it cannot be reflected on the same.
+    /// The exported keying material binds the proof to the connection, which prevents replay on
+    /// another connection. The side and both peer ids are included to prevent reflection.
     #[must_use]
     pub fn prove(&self, side: Side, context: &HelloContext) -> [u8; 32] {
         self.mac(side, context).finalize().into_bytes().into()
     }
 
-    /// A value for `purpose` that tells nothing of the secret, nor of the value for any other purpose.
+    /// Derives a subkey for `purpose`, which reveals neither the secret nor any other subkey.
     pub fn derive(&self, purpose: &str) -> [u8; 32] {
         blake3::derive_key(purpose, &self.0)
     }
@@ -239,7 +246,7 @@ mod tests {
         Hello::new(side, &context(), secret, Incarnation::from_bytes([1; 16]))
     }
 
-    /// Whether a hello is admitted, and by a secret.
+    /// Verifies a hello, and returns whether it proved a secret.
     fn judged(
         hello: &Hello,
         side: Side,

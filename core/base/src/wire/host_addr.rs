@@ -1,4 +1,4 @@
-//! Where a peer is by name: a host and a port.
+//! Addresses that consist of a host name and a port.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,10 +6,19 @@ use std::sync::Arc;
 
 use crate::text::escape;
 
-/// The longest name of a host (RFC 1035, section 2.3.4).
+/// The maximum length of a host name (RFC 1035, section 2.3.4).
 const NAME_LEN_MAX: usize = 253;
 
-/// A host's name and a port, written `HOST:PORT`. The name is resolved anew at each dial.
+/// A host name and a port, written as `HOST:PORT`. The name is resolved again for each dial.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub mod discovery { pub use smalti_base::wire::HostAddr; } }
+/// use smalti::discovery::HostAddr;
+///
+/// let host: HostAddr = "seed.example.com:4433".parse().unwrap();
+/// assert_eq!((host.name(), host.port()), ("seed.example.com", 4433));
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HostAddr {
     name: Arc<str>,
@@ -17,13 +26,13 @@ pub struct HostAddr {
 }
 
 impl HostAddr {
-    /// The name of the host.
+    /// Returns the host name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The port.
+    /// Returns the port.
     #[must_use]
     pub const fn port(&self) -> u16 {
         self.port
@@ -58,13 +67,13 @@ fn is_label(label: &str) -> bool {
     !label.is_empty() && label.bytes().all(is_part)
 }
 
-/// No host is named like this: it is an IP address with a mistake in it.
+/// Returns whether the last label is numeric, which indicates a mistyped IP address.
 fn is_numeric(name: &str) -> bool {
     let last = name.rsplit('.').next().unwrap_or(name);
     last.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// The text names no host and port.
+/// The error returned if a string is not a valid [`HostAddr`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("'{0}' is neither IP:PORT nor HOST:PORT")]
 pub struct ParseHostAddrError(String);

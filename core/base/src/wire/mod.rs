@@ -1,8 +1,8 @@
-//! What goes over the wire: the codec, frames and their limits, and close codes.
+//! The wire format: the codec, frames and their limits, and close codes.
 //!
-//! Values are encoded with postcard, and every frame carries its length in front. Decoding never panics,
-//! refuses what follows a value, and allocates no more than the bytes received justify. Types of applications, which may be
-//! recursive, are decoded by [`decode_bounded`].
+//! Values are encoded with postcard, and every frame has a length prefix. Decoding never panics,
+//! rejects trailing bytes, and allocates only in proportion to the received bytes. Application
+//! types, which may be recursive, are decoded with [`decode_bounded`].
 
 mod alpn;
 mod bounded;

@@ -1,4 +1,4 @@
-//! Where a peer is: its identity, its socket addresses and its host names.
+//! The address of a peer, which consists of its id, socket addresses and host names.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -10,28 +10,39 @@ use super::{HostAddr, ParseHostAddrError};
 use crate::id::{ParseIdError, PeerId};
 use crate::wire::bounded_list;
 
-/// The most socket addresses that a node announces.
+/// The maximum number of socket addresses that a node announces.
 pub const ADDRESSES_MAX: usize = 16;
 
-/// A peer and the socket addresses at which it may be reached.
+/// A peer id and the addresses at which the peer may be reachable.
 ///
-/// Written `ID@IP:PORT`, with more addresses after commas: `ID@192.0.2.1:4433,[2001:db8::1]:4433`. In place of an IP
-/// address there may be the name of a host: `ID@seed.example.com:4433`.
+/// The string form is `ID@IP:PORT`. Further addresses are separated by commas, as in
+/// `ID@192.0.2.1:4433,[2001:db8::1]:4433`. A host name can replace an IP address, as in
+/// `ID@seed.example.com:4433`.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub mod discovery { pub use smalti_base::wire::PeerAddr; } }
+/// use smalti::discovery::PeerAddr;
+///
+/// # let id = "ab".repeat(32);
+/// let peer: PeerAddr = format!("{id}@192.0.2.1:4433,seed.example.com:4433").parse().unwrap();
+/// assert_eq!((peer.addresses.len(), peer.hosts.len()), (1, 1));
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PeerAddr {
-    /// The peer's id, which the connection proves.
+    /// The id of the peer, which is authenticated in the TLS handshake.
     pub id: PeerId,
-    /// Where to try, at most [`ADDRESSES_MAX`].
+    /// The socket addresses to dial, at most [`ADDRESSES_MAX`].
     #[serde(deserialize_with = "bounded_list::vec::<_, _, ADDRESSES_MAX>")]
     pub addresses: Vec<SocketAddr>,
-    /// Names of hosts where it may be reached too, resolved anew at each dial. They stay on this node: another may resolve
-    /// them otherwise.
+    /// Host names to dial in addition, which are resolved again for each dial. They are not
+    /// serialized, because another node may resolve them differently.
     #[serde(skip)]
     pub hosts: Vec<HostAddr>,
 }
 
 impl PeerAddr {
-    /// The peer `id` at `addresses`.
+    /// Creates an address from a peer id and its socket addresses.
     pub fn new(id: PeerId, addresses: impl IntoIterator<Item = SocketAddr>) -> Self {
         Self {
             id,
@@ -75,7 +86,7 @@ impl FromStr for PeerAddr {
     }
 }
 
-/// The addresses and the names of hosts that are listed with commas.
+/// Parses a comma-separated list of socket addresses and host names.
 pub fn parse_addresses(text: &str) -> Result<(Vec<SocketAddr>, Vec<HostAddr>), ParsePeerAddrError> {
     let (mut addresses, mut hosts) = (Vec::new(), Vec::new());
     for address in text.split(',').map(str::trim) {
@@ -91,21 +102,23 @@ pub fn parse_addresses(text: &str) -> Result<(Vec<SocketAddr>, Vec<HostAddr>), P
     Ok((addresses, hosts))
 }
 
-/// The text is not a peer address.
+/// The error returned if a string is not a valid [`PeerAddr`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ParsePeerAddrError {
-    /// There is no `@` in it.
-    #[error("a peer address is written ID@IP:PORT or ID@HOST:PORT; this text has no '@'")]
+    /// The string contains no `@`.
+    #[error("expected a peer address of the form ID@IP:PORT or ID@HOST:PORT, but the string has no \
+         '@'")]
     NoAddress,
-    /// What stands before the `@` is no peer id.
-    #[error("a peer address is written ID@IP:PORT or ID@HOST:PORT: {0}")]
+    /// The part before the `@` is not a valid peer id.
+    #[error("expected a peer address of the form ID@IP:PORT or ID@HOST:PORT: {0}")]
     Id(#[from] ParseIdError),
-    /// One of the addresses is none.
-    #[error("a peer address is written ID@IP:PORT or ID@HOST:PORT, with more after commas: {0}")]
+    /// One of the addresses is invalid.
+    #[error("expected a peer address of the form ID@IP:PORT or ID@HOST:PORT, with addresses \
+         separated by commas: {0}")]
     Address(#[from] ParseHostAddrError),
-    /// There are more addresses than a node may announce.
-    #[error("{0} addresses were given; a peer has at most {ADDRESSES_MAX}")]
+    /// The string has more than 16 addresses.
+    #[error("{0} addresses exceed the maximum of {ADDRESSES_MAX} per peer")]
     TooMany(usize),
 }
 

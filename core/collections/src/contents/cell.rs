@@ -1,4 +1,4 @@
-//! One value, or none.
+//! The type-erased contents and operations of a cell.
 
 use smalti_consensus::RestoreError;
 
@@ -42,15 +42,15 @@ impl PartialEq for Cell {
     }
 }
 
-/// What can be done to a cell.
+/// An operation on a cell.
 pub enum CellOperation {
-    /// Puts a value, or none.
+    /// Sets or clears the value.
     Write(Option<AnyValue>),
-    /// Puts a value, or none, where there is what is expected.
+    /// Sets or clears the value if the current value equals `expected`.
     CompareExchange {
-        /// What must be there.
+        /// The expected current value.
         expected: Option<Expected>,
-        /// What comes in its place.
+        /// The new value.
         new: Option<AnyValue>,
     },
 }
@@ -113,7 +113,7 @@ impl Kind for Cell {
     fn put_item(&mut self, item: AnyValue) -> Result<(), RestoreError> {
         match self.value.replace(item) {
             None => Ok(()),
-            Some(_) => Err(malformed("there is more than one value")),
+            Some(_) => Err(malformed("the cell has more than one value")),
         }
     }
 }

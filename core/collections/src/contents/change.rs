@@ -1,4 +1,4 @@
-//! Changes of all kinds of collections.
+//! The change events of all kinds of collections.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,29 +6,28 @@ use crate::codec::{Encode, Encoder, Purpose};
 use crate::element::AnyKey;
 use crate::value::AnyValue;
 
-/// One change that was made.
+/// A type-erased change of any kind of collection.
 #[derive(Clone, Debug)]
 pub enum AnyChange {
-    /// To a map.
+    /// A change of a map.
     Map(MapChange<AnyKey, AnyValue>),
-    /// To a set.
+    /// A change of a set.
     Set(SetChange<AnyKey>),
-    /// To a vec.
+    /// A change of a vec.
     Vec(VecChange<AnyValue>),
-    /// To a priority queue.
+    /// A change of a priority queue.
     Queue(QueueChange<AnyKey, AnyKey, AnyValue>),
-    /// What a cell holds now.
+    /// The new value of a cell.
     Cell(Option<AnyValue>),
-    /// What was written once.
+    /// The value of a write-once cell.
     Once(AnyValue),
 }
 
 impl AnyChange {
-    /// What is in it, in bytes, where that may be more than the command had from which it came.
-    /// Else nothing.
+    /// Returns the encoded size of a change that can be larger than its command, and 0 otherwise.
     ///
-    /// Other than with the other kinds a change of a queue has what the command did not: what else
-    /// is in the entry, and which it is.
+    /// Only a queue change contains data that its command may lack: the key of the affected entry
+    /// and the parts of the entry that did not change.
     pub(crate) fn weight(&self) -> usize {
         let Self::Queue(change) = self else {
             return 0;
@@ -41,7 +40,7 @@ impl AnyChange {
             QueueChange::Removed(key) => key.encode(&mut encoded),
             QueueChange::Cleared => Ok(()),
         };
-        appended.expect("what was decoded must be encodable");
+        appended.expect("a decoded value must be encodable");
         encoded.bytes.len()
     }
 }
@@ -50,11 +49,11 @@ impl AnyChange {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum MapChange<K, V> {
-    /// The key has this value now.
+    /// The key was set to this value.
     Inserted(K, V),
-    /// The key has no value any more.
+    /// The key was removed.
     Removed(K),
-    /// No key has a value any more.
+    /// All entries were removed.
     Cleared,
 }
 
@@ -62,11 +61,11 @@ pub enum MapChange<K, V> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SetChange<T> {
-    /// The item is in the set now.
+    /// The item was inserted.
     Inserted(T),
-    /// The item is in the set no longer.
+    /// The item was removed.
     Removed(T),
-    /// The set is empty now.
+    /// All items were removed.
     Cleared,
 }
 
@@ -74,13 +73,13 @@ pub enum SetChange<T> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum VecChange<T> {
-    /// The item is at this place now; those from there on have moved up.
+    /// The item was inserted at this index, shifting later items to the right.
     Inserted(usize, T),
-    /// The item at this place is gone; those behind it have moved down.
+    /// The item at this index was removed, shifting later items to the left.
     Removed(usize),
-    /// The items at these places were exchanged.
+    /// The items at these indexes were swapped.
     Swapped(usize, usize),
-    /// So many are left, the first.
+    /// The vec was shortened to this length.
     Truncated(usize),
 }
 
@@ -88,22 +87,22 @@ pub enum VecChange<T> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum QueueChange<P, K, V> {
-    /// The key has this priority and value now.
+    /// The key was set to this priority and value.
     Inserted(P, K, V),
-    /// The key is in the queue no longer.
+    /// The key was removed.
     Removed(K),
-    /// The queue is empty now.
+    /// All entries were removed.
     Cleared,
 }
 
 /// The entries that an insertion into a `PriorityQueue` replaced or evicted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inserted<P, K, V> {
-    /// The priority and the value that the key had before.
+    /// The previous priority and value of the key.
     pub previous: Option<(P, V)>,
-    /// The entry that was given up for the capacity: it may be the one that was inserted.
+    /// The entry that was evicted to stay within the capacity. This can be the inserted entry.
     pub evicted: Option<(P, K, V)>,
 }
 
-/// An entry whose types are not known.
+/// A type-erased queue entry: priority, key and value.
 pub type AnyEntry = (AnyKey, AnyKey, AnyValue);

@@ -19,16 +19,16 @@ use crate::schemas::{Schemas, Written};
 
 /// The contents of a collection of any kind and any element types.
 ///
-/// They are persistent structures: a copy costs nothing to speak of and is unmoved by what is
-/// applied afterwards.
+/// Contents are persistent data structures, so a copy is cheap and later commands do not affect it.
 pub trait Contents: Any + Send + Sync {
-    /// The same contents.
+    /// Returns a copy that shares its structure with these contents.
     fn copy(&self) -> Arc<dyn Contents>;
 
-    /// Applies a command, all of it or nothing, and notes what it has changed.
+    /// Applies a command atomically and records its changes.
     ///
     /// # Errors
-    /// Where the element types of this build do not take it, and others may. Nothing was changed.
+    /// Fails without a change if the local element types reject a command that other types may
+    /// accept.
     fn apply(
         &mut self,
         command: &Command,
@@ -36,20 +36,21 @@ pub trait Contents: Any + Send + Sync {
         changes: &mut Noted<AnyChange>,
     ) -> Result<Outcome, ReadError>;
 
-    /// Hands over all items in their order, which depends on nothing else.
+    /// Visits all snapshot items, in an order that depends only on the contents.
     fn each_item(&self, take: &mut dyn FnMut(&dyn Encode));
 
-    /// Puts the next of the [items](Self::each_item) of other contents to these.
+    /// Decodes and adds the next [snapshot item](Self::each_item).
     ///
     /// # Errors
-    /// Where the next bytes are none, or it cannot be the next, or this build's types do not take it.
+    /// Fails if the item is malformed, is out of order, or is rejected by the local types.
     fn put(&mut self, from: &mut Decoder<'_>) -> Result<(), PutError>;
 
-    /// The lowest key of one of the types of keys.
+    /// Returns the lowest key of the key type with the given index.
     fn lowest(&self, place: u8) -> Option<&AnyKey>;
 }
 
-/// By which schemas a command was written, and what this build's own are.
+/// The schemas that are needed to apply a command: the collection's, the writer's and the local
+/// one.
 #[derive(Clone, Copy)]
 pub struct By<'a> {
     pub(crate) schemas: &'a Schemas,
@@ -59,11 +60,11 @@ pub struct By<'a> {
     pub(crate) is_lenient: bool,
 }
 
-/// Why an item is not put to contents.
+/// The reason why a snapshot item cannot be restored.
 pub enum PutError {
-    /// It is none, or not the next.
+    /// The item is malformed or out of order.
     Malformed(RestoreError),
-    /// This build's types do not take it.
+    /// The local types reject the item.
     Refused(ReadError),
 }
 
@@ -73,14 +74,14 @@ impl From<RestoreError> for PutError {
     }
 }
 
-/// Contents of one kind.
+/// The contents of one kind of collection.
 pub(crate) trait Kind: Clone + Send + Sync + 'static {
-    /// One change that a writer asks for.
+    /// An operation that a writer submits.
     type Operation: Decode;
-    /// A part of the contents, as snapshots hold it.
+    /// A snapshot item.
     type Item: Decode;
 
-    /// The element types with which operations and items are decoded.
+    /// Returns the element types for decoding operations and items.
     fn types(
         &self,
     ) -> (
@@ -88,16 +89,16 @@ pub(crate) trait Kind: Clone + Send + Sync + 'static {
         <Self::Item as Decode>::Types,
     );
 
-    /// See [`Contents::lowest`]. Default: there are no keys.
+    /// See [`Contents::lowest`]. The default is for kinds without keys.
     fn lowest_key(&self, place: u8) -> Option<&AnyKey> {
         let _ = place;
         None
     }
 
-    /// Carries out an operation and notes what it has changed.
+    /// Executes an operation and records its changes.
     ///
     /// # Errors
-    /// Where the whole command fails by it. Nothing was changed then.
+    /// Fails without a change if the operation aborts the whole command.
     fn carry_out(
         &mut self,
         operation: Self::Operation,
@@ -111,7 +112,7 @@ pub(crate) trait Kind: Clone + Send + Sync + 'static {
     /// See [`Contents::put`].
     ///
     /// # Errors
-    /// Where it cannot be the next.
+    /// Fails if the item is out of order.
     fn put_item(&mut self, item: Self::Item) -> Result<(), RestoreError>;
 }
 
@@ -133,8 +134,8 @@ impl<K: Kind> Contents for K {
             Err(Unreadable::Refused(error)) => return Err(error),
         };
         let mut caller = Caller::new(command, by.ours);
-        // One operation fails before it changes anything. Where there are more the contents are
-        // kept, which are persistent, so that this costs no copy.
+        // A single operation fails before it changes anything. A longer batch needs a copy for
+        // rollback, which is cheap because the contents are a persistent data structure.
         let before = (operations.len() > 1).then(|| self.clone());
         let mut replies = Vec::with_capacity(operations.len());
         let mut replies_len = 0;
@@ -152,7 +153,7 @@ impl<K: Kind> Contents for K {
                 if let Some(before) = before {
                     *self = before;
                 }
-                // What it gives may be another thing once the writer has judged.
+                // The outcome may differ once the writer has resolved the pending comparisons.
                 return Ok(match caller.unjudged.is_empty() {
                     true => failed,
                     false => Outcome::Unjudged(caller.unjudged),
@@ -162,7 +163,7 @@ impl<K: Kind> Contents for K {
         if caller.unjudged.is_empty() {
             return Ok(Outcome::Applied(replies));
         }
-        // One operation alone has changed nothing, since it has found another value than it expects.
+        // A single operation needs no rollback, because a pending comparison counts as a mismatch.
         if let Some(before) = before {
             *self = before;
         }
@@ -178,7 +179,7 @@ impl<K: Kind> Contents for K {
             Unreadable::Refused(error) => PutError::Refused(error),
             Unreadable::Malformed(error) => PutError::Malformed(RestoreError(error.to_string())),
             Unreadable::Unordered => {
-                PutError::Malformed(RestoreError("its keys have no order".to_owned()))
+                PutError::Malformed(RestoreError("the keys cannot be ordered".to_owned()))
             }
         })?;
         Ok(self.put_item(item)?)
@@ -189,10 +190,11 @@ impl<K: Kind> Contents for K {
     }
 }
 
-/// The operations of a command.
+/// Decodes the operations of a command.
 ///
 /// # Errors
-/// Where there are none in it. Whether they can be read by anybody all members find alike; where one's own types alone do not take them it is another error.
+/// All members agree on whether the operations are malformed. Operations that only the local types
+/// reject produce a different error.
 fn operations<O: Decode>(
     command: &Command,
     by: By<'_>,
@@ -204,7 +206,7 @@ fn operations<O: Decode>(
         from.is_measured = is_measured;
         from.is_lenient = by.is_lenient;
         from.order = (!is_measured).then(|| Order::of(contents));
-        // An operation takes a byte at least, so no count makes this run for long.
+        // Each operation consumes at least one byte, so the input size bounds this loop.
         let mut operations = Vec::new();
         while !from.values.is_empty() {
             operations.push(O::decode(&mut from, types, 0)?);
@@ -220,7 +222,7 @@ fn operations<O: Decode>(
     })
 }
 
-/// Contents as those of the kind that they are of.
+/// Downcasts contents to their concrete kind.
 pub fn shared<K: Contents>(contents: Arc<dyn Contents>) -> Arc<K> {
     let contents: Arc<dyn Any + Send + Sync> = contents;
     contents.downcast().unwrap_or_else(|_| mixed())

@@ -1,4 +1,4 @@
-//! Values by key.
+//! The type-erased contents and operations of a map.
 
 use std::ops::Bound;
 
@@ -20,22 +20,22 @@ use crate::{MapChange, Reply};
 /// The collector of changes.
 type Changes = Noted<AnyChange>;
 
-/// The types of a map's elements, for decoding one.
-type Types = (KeyType, ValueType);
+/// The element types of a map.
+type MapTypes = (KeyType, ValueType);
 
 /// The type-erased contents of a map.
 #[derive(Clone)]
 pub struct Map {
     entries: im::OrdMap<AnyKey, AnyValue>,
-    types: Types,
+    types: MapTypes,
 }
 
-/// Entries one after the other, from both ends.
+/// A boxed double-ended iterator over entries.
 pub type Entries<'a, E> = Box<dyn DoubleEndedIterator<Item = E> + Send + Sync + 'a>;
 
 impl Map {
     /// Creates an empty collection.
-    pub fn new(types: Types) -> Self {
+    pub fn new(types: MapTypes) -> Self {
         Self {
             entries: im::OrdMap::new(),
             types,
@@ -62,7 +62,7 @@ impl Map {
         Box::new(self.entries.iter())
     }
 
-    /// The entries in a range, which does not end before it starts.
+    /// Returns the entries in `range`, which must not end before it starts.
     pub fn range(
         &self,
         range: (Bound<Probe<'_>>, Bound<Probe<'_>>),
@@ -111,32 +111,32 @@ impl PartialEq for Map {
     }
 }
 
-/// What can be done to a map.
+/// An operation on a map.
 pub enum MapOperation {
-    /// Puts a value for a key.
+    /// Sets the value of a key.
     Insert(AnyKey, AnyValue),
-    /// Puts values for keys.
+    /// Sets the values of several keys.
     Extend(Vec<(AnyKey, AnyValue)>),
-    /// Puts a value for a key, or none, where there is what is expected.
+    /// Sets or removes a key if its current value equals `expected`.
     CompareExchange {
         /// The key.
         key: AnyKey,
-        /// What must be there.
+        /// The expected current value.
         expected: Option<Expected>,
-        /// What comes in its place.
+        /// The new value, or `None` to remove the key.
         new: Option<AnyValue>,
     },
     /// Removes a key.
     Remove(AnyKey),
     /// Removes keys.
     RemoveMany(Vec<AnyKey>),
-    /// Removes all.
+    /// Removes all entries.
     Clear,
-    /// Changes nothing, and has the whole command fail where something else is there than expected.
+    /// Aborts the whole command unless the current value equals `expected`.
     Require {
         /// The key.
         key: AnyKey,
-        /// What must be there.
+        /// The expected current value.
         expected: Option<Expected>,
     },
 }
@@ -156,11 +156,11 @@ impl Encode for MapOperation {
 }
 
 impl Decode for MapOperation {
-    type Types = Types;
+    type Types = MapTypes;
 
     fn decode(
         from: &mut Decoder<'_>,
-        (key, value): Types,
+        (key, value): MapTypes,
         _depth: u32,
     ) -> Result<Self, Unreadable> {
         Ok(match from.next()? {
@@ -187,7 +187,7 @@ impl Kind for Map {
     type Operation = MapOperation;
     type Item = (AnyKey, AnyValue);
 
-    fn types(&self) -> (Types, Types) {
+    fn types(&self) -> (MapTypes, MapTypes) {
         (self.types, self.types)
     }
 

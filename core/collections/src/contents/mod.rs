@@ -1,11 +1,11 @@
-//! The contents of collections of any element types, and how commands change them.
+//! The type-erased contents of collections, and the operations that change them.
 //!
-//! | file | what is in it |
+//! | Module | Purpose |
 //! | --- | --- |
-//! | `kind` | what the kinds have in common, and how each applies commands |
-//! | `change` | the changes of all kinds |
-//! | `probe` | places among keys of unknown types |
-//! | `map`, `set`, `vec`, `queue`, `cell`, `once` | the kinds |
+//! | `kind` | The traits that all kinds implement, and atomic application of commands |
+//! | `change` | The change events of all kinds |
+//! | `probe` | Lookups among type-erased keys |
+//! | `map`, `set`, `vec`, `queue`, `cell`, `once` | The individual kinds |
 
 mod cell;
 mod change;

@@ -1,4 +1,4 @@
-//! A value that is written once.
+//! The type-erased contents and operations of a write-once cell.
 
 use smalti_consensus::RestoreError;
 
@@ -27,9 +27,9 @@ impl Once {
     }
 }
 
-/// What can be done to a once.
+/// An operation on a write-once cell.
 pub enum OnceOperation {
-    /// Writes it, unless it was written.
+    /// Sets the value unless it is already set.
     Write(AnyValue),
 }
 

@@ -1,4 +1,4 @@
-//! Places among keys of unknown types.
+//! Lookups among type-erased keys.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -9,7 +9,7 @@ use equivalent::{Comparable, Equivalent};
 use crate::Key;
 use crate::element::AnyKey;
 
-/// A place among keys, of which is known how it lies beside each.
+/// A search key, represented as a function that compares it with a stored key.
 pub struct Probe<'a>(&'a dyn Fn(&AnyKey) -> Ordering);
 
 impl<'a> Probe<'a> {
@@ -31,7 +31,7 @@ impl Comparable<AnyKey> for Probe<'_> {
     }
 }
 
-/// How a key lies beside others, whose type is `K`.
+/// Returns a function that compares `key` with a stored key of type `K`.
 pub fn beside<K, Q>(key: &Q) -> impl Fn(&AnyKey) -> Ordering
 where
     K: Key + Borrow<Q>,
@@ -40,7 +40,7 @@ where
     move |other| key.cmp(other.get::<K>().borrow())
 }
 
-/// Whether a range does not end before it starts.
+/// Returns whether `range` does not end before it starts.
 pub fn is_ordered<T: Ord>(range: &impl RangeBounds<T>) -> bool {
     use std::ops::Bound::{Excluded, Included, Unbounded};
     match (range.start_bound(), range.end_bound()) {

@@ -1,4 +1,4 @@
-//! Values by key, and keys by priority.
+//! The type-erased contents and operations of a priority queue.
 
 use std::cmp::Ordering;
 use std::ops::Bound;
@@ -26,25 +26,25 @@ type Changes = Noted<AnyChange>;
 /// A priority, a key, and its value.
 type Entry = (AnyKey, AnyKey, AnyValue);
 
-/// The types of an entry's parts, for decoding one.
-type Types = (KeyType, KeyType, ValueType);
+/// The element types of a queue: priority, key and value.
+type QueueTypes = (KeyType, KeyType, ValueType);
 
-/// Where priorities are among the types of keys.
+/// The index of the priority type among the key types.
 pub const PRIORITIES: u8 = 0;
 
 /// The type-erased contents of a priority queue.
 #[derive(Clone)]
 pub struct PriorityQueue {
     entries: im::OrdMap<AnyKey, (AnyKey, AnyValue)>,
-    /// The same keys, by priority.
+    /// The keys of `entries`, ordered by priority.
     order: im::OrdSet<(AnyKey, AnyKey)>,
     capacity: Option<u64>,
-    types: Types,
+    types: QueueTypes,
 }
 
 impl PriorityQueue {
     /// Creates an empty collection.
-    pub fn new(types: Types) -> Self {
+    pub fn new(types: QueueTypes) -> Self {
         Self {
             entries: im::OrdMap::new(),
             order: im::OrdSet::new(),
@@ -73,7 +73,7 @@ impl PriorityQueue {
         self.entries.get(key)
     }
 
-    /// All entries, by ascending priority.
+    /// Returns all entries in ascending order of priority.
     pub fn iter(&self) -> Entries<'_, (&AnyKey, &AnyKey, &AnyValue)> {
         Box::new(self.order.iter().filter_map(|place| self.entry(place)))
     }
@@ -92,7 +92,7 @@ impl PriorityQueue {
         &'a self,
         (priority, key): &'a (AnyKey, AnyKey),
     ) -> Option<(&'a AnyKey, &'a AnyKey, &'a AnyValue)> {
-        // Every key in order has an entry.
+        // Every key in `order` has an entry.
         let (_, value) = self.entries.get(key)?;
         Some((priority, key, value))
     }
@@ -101,7 +101,7 @@ impl PriorityQueue {
     pub fn into_entries(self) -> Entries<'static, Entry> {
         let entries = self.entries;
         Box::new(self.order.into_iter().filter_map(move |(priority, key)| {
-            // Every key in order has an entry.
+            // Every key in `order` has an entry.
             let (_, value) = entries.get(&key)?;
             Some((priority, key, value.clone()))
         }))
@@ -132,7 +132,7 @@ impl PriorityQueue {
         former
     }
 
-    /// Gives a key another priority.
+    /// Changes the priority of a key and returns the previous priority.
     fn update_priority(
         &mut self,
         key: AnyKey,
@@ -147,7 +147,7 @@ impl PriorityQueue {
         Some(former)
     }
 
-    /// Gives a key another value.
+    /// Changes the value of a key and returns the previous value.
     fn update_value(
         &mut self,
         key: &AnyKey,
@@ -176,13 +176,13 @@ impl PriorityQueue {
         self.pop(self.order.get_min().cloned(), changes)
     }
 
-    /// Removes one entry where there are too many.
+    /// Evicts the entry with the lowest priority if the queue exceeds its capacity.
     fn evict(&mut self, changes: &mut Changes) -> Option<Entry> {
         let is_over = self.capacity.is_some_and(|most| self.len() as u64 > most);
         if is_over { self.pop_min(changes) } else { None }
     }
 
-    /// Removes what there is too much, and gives how many that were.
+    /// Evicts entries until the queue is within its capacity, and returns their number.
     fn evict_all(&mut self, changes: &mut Changes) -> u64 {
         std::iter::from_fn(|| self.evict(changes)).count() as u64
     }
@@ -228,7 +228,7 @@ impl PriorityQueue {
 
 impl PartialEq for PriorityQueue {
     fn eq(&self, other: &Self) -> bool {
-        // The order follows from the entries.
+        // `order` is derived from `entries`.
         self.capacity == other.capacity && self.entries == other.entries
     }
 }
@@ -241,15 +241,15 @@ fn inserted(priority: &AnyKey, key: &AnyKey, value: &AnyValue) -> AnyChange {
     ))
 }
 
-/// A place between those of the keys of one priority and those of other priorities.
+/// A search position immediately before or after all keys of one priority.
 struct Edge<'a> {
     priority: &'a AnyKey,
-    /// On which side of the keys of this priority it is.
+    /// Whether the position is before (`Less`) or after (`Greater`) the keys of this priority.
     side: Ordering,
 }
 
-/// Where a range of priorities begins or ends. One that excludes a priority does so at this side of
-/// its keys.
+/// Converts a priority bound into a search position. `excluding` is the side on which an exclusive
+/// bound lies.
 fn edge(bound: &Bound<AnyKey>, excluding: Ordering) -> Bound<Edge<'_>> {
     match bound {
         Bound::Included(priority) => Bound::Included(Edge {
@@ -276,40 +276,40 @@ impl Comparable<(AnyKey, AnyKey)> for Edge<'_> {
     }
 }
 
-/// What can be done to a priority queue.
+/// An operation on a priority queue.
 pub enum QueueOperation {
-    /// Puts an entry.
+    /// Inserts or replaces an entry.
     Insert(AnyKey, AnyKey, AnyValue),
-    /// Puts entries.
+    /// Inserts or replaces several entries.
     Extend(Vec<Entry>),
-    /// Gives a key another priority.
+    /// Changes the priority of a key.
     UpdatePriority(AnyKey, AnyKey),
-    /// Gives a key another value.
+    /// Changes the value of a key.
     UpdateValue(AnyKey, AnyValue),
-    /// Gives a key another value, or removes it, where its value is the one expected.
+    /// Changes the value of a key, or removes the key, if its current value equals `expected`.
     CompareExchangeValue {
         /// The key.
         key: AnyKey,
-        /// What its value must be.
+        /// The expected current value.
         expected: Expected,
-        /// What comes in its place; `None` removes the key.
+        /// The new value, or `None` to remove the key.
         new: Option<AnyValue>,
     },
     /// Removes a key.
     Remove(AnyKey),
     /// Removes keys.
     RemoveKeys(Vec<AnyKey>),
-    /// Removes the keys whose priorities lie between these.
+    /// Removes the keys whose priorities are within these bounds.
     RemoveRange(Bound<AnyKey>, Bound<AnyKey>),
-    /// Removes the entry of the lowest priority.
+    /// Removes the entry with the lowest priority.
     PopMin,
-    /// Removes the entry of the highest priority.
+    /// Removes the entry with the highest priority.
     PopMax,
-    /// Sets how many entries there are at most.
+    /// Sets the maximum number of entries.
     SetCapacity(Option<u64>),
     /// Removes all entries.
     Clear,
-    /// Puts an entry, where its key is not there.
+    /// Inserts an entry unless its key is present.
     InsertIfAbsent(AnyKey, AnyKey, AnyValue),
 }
 
@@ -336,9 +336,9 @@ impl Encode for QueueOperation {
 }
 
 impl Decode for QueueOperation {
-    type Types = Types;
+    type Types = QueueTypes;
 
-    fn decode(from: &mut Decoder<'_>, types: Types, _depth: u32) -> Result<Self, Unreadable> {
+    fn decode(from: &mut Decoder<'_>, types: QueueTypes, _depth: u32) -> Result<Self, Unreadable> {
         let (priority, key, value) = types;
         Ok(match from.next()? {
             0_u32 => Self::Insert(
@@ -371,20 +371,20 @@ impl Decode for QueueOperation {
     }
 }
 
-/// A part of a priority queue, as snapshots hold it.
+/// A snapshot item of a priority queue.
 pub(crate) enum QueueItem {
-    /// How many entries there are at most. Comes first, if at all.
+    /// The maximum number of entries. If present, this is the first item.
     Capacity(u64),
     /// An entry.
     Entry(AnyKey, AnyKey, AnyValue),
 }
 
 impl Decode for QueueItem {
-    type Types = Types;
+    type Types = QueueTypes;
 
     fn decode(
         from: &mut Decoder<'_>,
-        (priority, key, value): Types,
+        (priority, key, value): QueueTypes,
         _depth: u32,
     ) -> Result<Self, Unreadable> {
         Ok(match from.next()? {
@@ -412,7 +412,7 @@ impl Kind for PriorityQueue {
     type Operation = QueueOperation;
     type Item = QueueItem;
 
-    fn types(&self) -> (Types, Types) {
+    fn types(&self) -> (QueueTypes, QueueTypes) {
         (self.types, self.types)
     }
 
@@ -432,7 +432,7 @@ impl Kind for PriorityQueue {
         Ok(match operation {
             QueueOperation::Insert(priority, key, value) => {
                 let former = self.insert(priority, key, value, changes);
-                // Encoded as `Inserted` is.
+                // This tuple has the same encoding as `Inserted`.
                 caller.reply(&(former, self.evict(changes)))
             }
             QueueOperation::InsertIfAbsent(priority, key, value) => {
@@ -499,19 +499,19 @@ impl Kind for PriorityQueue {
         match item {
             QueueItem::Capacity(capacity) => {
                 if self.capacity.is_some() || !self.is_empty() {
-                    return Err(malformed("a capacity is not in front"));
+                    return Err(malformed("the capacity is not the first item"));
                 }
                 self.capacity = Some(capacity);
             }
             QueueItem::Entry(priority, key, value) => {
                 if self.capacity.is_some_and(|most| self.len() as u64 >= most) {
-                    return Err(malformed("there are more entries than the capacity allows"));
+                    return Err(malformed("the number of entries exceeds the capacity"));
                 }
                 let last = self.order.get_max();
                 let is_ordered = last.is_none_or(|(p, k)| (p, k) < (&priority, &key));
                 if !is_ordered || self.put_entry(priority, key, value).is_some() {
                     return Err(malformed(
-                        "entries are not in ascending order, each key once",
+                        "entries are not in ascending order or contain a duplicate key",
                     ));
                 }
             }

@@ -1,4 +1,4 @@
-//! Items, each once.
+//! The type-erased contents and operations of a set.
 
 use smalti_consensus::RestoreError;
 
@@ -83,17 +83,17 @@ impl PartialEq for Set {
     }
 }
 
-/// What can be done to a set.
+/// An operation on a set.
 pub enum SetOperation {
-    /// Puts an item.
+    /// Inserts an item.
     Insert(AnyKey),
-    /// Puts items.
+    /// Inserts several items.
     Extend(Vec<AnyKey>),
     /// Removes an item.
     Remove(AnyKey),
     /// Removes items.
     RemoveMany(Vec<AnyKey>),
-    /// Removes all.
+    /// Removes all items.
     Clear,
 }
 

@@ -1,6 +1,6 @@
-//! Items one after the other.
+//! The type-erased contents and operations of a vec.
 
-use std::vec::Vec as Several;
+use std::vec::Vec as StdVec;
 
 use smalti_consensus::RestoreError;
 
@@ -58,14 +58,14 @@ impl Vec {
         Box::new(self.items.into_iter())
     }
 
-    /// A place as it is counted in memory, where it is below `end`.
+    /// Converts `index` to `usize` after checking that it is below `end`.
     fn place(&self, index: u64, end: usize) -> Result<usize, OutOfBounds> {
         let place = usize::try_from(index).ok().filter(|place| *place < end);
         let len = self.len() as u64;
         place.ok_or(OutOfBounds { index, len })
     }
 
-    /// Puts items behind the last, and gives the place of the first of them.
+    /// Appends items and returns the index of the first appended item.
     fn extend(&mut self, items: impl IntoIterator<Item = AnyValue>, changes: &mut Changes) -> u64 {
         let first = self.len() as u64;
         for item in items {
@@ -76,11 +76,11 @@ impl Vec {
         first
     }
 
-    /// Keeps so many, and gives how many were removed.
+    /// Shortens the vec to `len` and returns the number of removed items.
     fn truncate(&mut self, len: u64, changes: &mut Changes) -> u64 {
         let before = self.len() as u64;
         if len < before {
-            // It fits: it is below a length.
+            // The cast is lossless, because `len` is below the current length.
             self.items.truncate(len as usize);
             changes.push(|| AnyChange::Vec(VecChange::Truncated(len as usize)));
         }
@@ -94,27 +94,27 @@ impl PartialEq for Vec {
     }
 }
 
-/// What can be done to a vec.
+/// An operation on a vec.
 pub enum VecOperation {
-    /// Puts an item behind the last.
+    /// Appends an item.
     PushBack(AnyValue),
-    /// Puts an item before the first.
+    /// Prepends an item.
     PushFront(AnyValue),
-    /// Removes the last.
+    /// Removes the last item.
     PopBack,
-    /// Removes the first.
+    /// Removes the first item.
     PopFront,
-    /// Puts an item at a place; those from there on move up.
+    /// Inserts an item at an index, shifting later items to the right.
     Insert(u64, AnyValue),
-    /// Removes the item at a place; those behind it move down.
+    /// Removes the item at an index, shifting later items to the left.
     Remove(u64),
-    /// Exchanges two items.
+    /// Swaps two items.
     Swap(u64, u64),
-    /// Keeps so many, the first.
+    /// Shortens the vec to this length.
     Truncate(u64),
-    /// Puts items behind the last.
-    Extend(Several<AnyValue>),
-    /// Removes all.
+    /// Appends several items.
+    Extend(StdVec<AnyValue>),
+    /// Removes all items.
     Clear,
 }
 
@@ -171,8 +171,8 @@ impl Kind for Vec {
     ) -> Result<Reply, Failure> {
         let len = self.len();
         let removed = |index| move || AnyChange::Vec(VecChange::Removed(index));
-        // Every place is checked before anything is changed: the structures below panic over one
-        // that is not there.
+        // Check every index before changing anything, because `im::Vector` panics on an index that
+        // is out of bounds.
         Ok(match operation {
             VecOperation::PushBack(item) => caller.reply(&self.extend([item], changes)),
             VecOperation::Extend(items) => caller.reply(&self.extend(items, changes)),

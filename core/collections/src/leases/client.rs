@@ -77,7 +77,7 @@ enum InFlight {
 /// A request and its encoded size.
 type SizedRequest = (Request, usize);
 
-/// The state machine of one node. See the [module](super).
+/// The lease state machine of one node. See the [module documentation](super).
 ///
 /// The client has at most one command in flight, which orders its updates and batches its requests.
 pub struct Client {
@@ -237,8 +237,8 @@ impl Client {
         times.into_iter().flatten().filter(|at| *at > now).min()
     }
 
-    /// Handles the reply to the command in flight. `None` means that the command has failed, and may
-    /// or may not have been applied.
+    /// Handles the reply to the command in flight. `None` means that the command has failed, and
+    /// may or may not have been applied.
     pub fn completed(&mut self, now: Moment, reply: Option<UpdateReply>) {
         let Some(InFlight::Update {
             sent,

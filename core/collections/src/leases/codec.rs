@@ -18,7 +18,7 @@ use crate::snapshot::malformed;
 use crate::value::{AnyValue, ValueType};
 use crate::{AnyChange, Reply};
 
-type Types = (KeyType, ValueType);
+type LeaseTypes = (KeyType, ValueType);
 
 impl Encode for Request {
     fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
@@ -27,9 +27,9 @@ impl Encode for Request {
 }
 
 impl Decode for Request {
-    type Types = Types;
+    type Types = LeaseTypes;
 
-    fn decode(from: &mut Decoder<'_>, (key, value): Types, _: u32) -> Result<Self, Unreadable> {
+    fn decode(from: &mut Decoder<'_>, (key, value): LeaseTypes, _: u32) -> Result<Self, Unreadable> {
         let (id, may_wait) = from.next()?;
         Ok(Self {
             id,
@@ -53,9 +53,9 @@ impl Encode for LeaseOperation {
 }
 
 impl Decode for LeaseOperation {
-    type Types = Types;
+    type Types = LeaseTypes;
 
-    fn decode(from: &mut Decoder<'_>, types: Types, _: u32) -> Result<Self, Unreadable> {
+    fn decode(from: &mut Decoder<'_>, types: LeaseTypes, _: u32) -> Result<Self, Unreadable> {
         match from.next()? {
             0_u32 => Ok(Self::Update(Update {
                 header: from.next()?,
@@ -87,9 +87,9 @@ impl Encode for Item {
 }
 
 impl Decode for Item {
-    type Types = Types;
+    type Types = LeaseTypes;
 
-    fn decode(from: &mut Decoder<'_>, (key, value): Types, _: u32) -> Result<Self, Unreadable> {
+    fn decode(from: &mut Decoder<'_>, (key, value): LeaseTypes, _: u32) -> Result<Self, Unreadable> {
         match from.next()? {
             0_u32 => Ok(Self::LastToken(from.next()?)),
             1 => Ok(Self::Session(from.next()?)),
@@ -107,7 +107,7 @@ impl Kind for LeaseTable {
     type Operation = LeaseOperation;
     type Item = Item;
 
-    fn types(&self) -> (Types, Types) {
+    fn types(&self) -> (LeaseTypes, LeaseTypes) {
         (self.types, self.types)
     }
 

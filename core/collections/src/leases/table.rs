@@ -25,7 +25,7 @@ pub(super) type SessionId = u64;
 pub type ClaimId = u64;
 
 /// The result of an update: whether the session is still open, and the requests that were denied.
-/// It is `None` if the session does not exist or the update is stale.
+/// The result is `None` if the session does not exist or the update is stale.
 pub type UpdateReply = Option<(bool, Vec<ClaimId>)>;
 
 /// The holder of a key, as the command-line tool shows it.
@@ -220,8 +220,8 @@ impl LeaseTable {
             self.sessions.entry(id).or_insert(session);
         }
         let session = self.sessions.get_mut(&id)?;
-        // Safety: an update whose outcome was unknown can be applied after a later one. Its requests
-        // have been released by then, and nothing would release them again.
+        // Safety: an update whose outcome was unknown can be applied after a later one. Its
+        // requests have been released by then, and nothing would release them again.
         if header.sequence <= session.sequence && !mutant!(self, StaleUpdateApplied) {
             return None;
         }

@@ -1,11 +1,31 @@
-//! How bonds are kept.
+//! The configuration of bonds.
 
 use serde::Deserialize;
 use smalti_base::backoff::Backoff;
 use smalti_base::time::Duration;
 
-/// How a node keeps its bonds. Nodes need not agree on it, as long as nobody takes the others' usual silence
-/// between two heartbeats for their end.
+/// The heartbeat, timeout and retry settings of a node's connections to other group members.
+///
+/// A node has one link to each peer with which it shares a group. A *bond* is the authenticated
+/// session of one group on such a link.
+///
+/// Nodes may use different settings, provided that no node's timeouts are shorter than the normal
+/// interval between another node's heartbeats.
+///
+/// # Examples
+///
+/// ```
+/// # mod smalti { pub mod groups { pub use smalti_consensus::bonds::Config as BondsConfig; } }
+/// use std::time::Duration;
+///
+/// use smalti::groups::BondsConfig;
+///
+/// // Detect failures more slowly on a high-latency network.
+/// let config = BondsConfig::default()
+///     .with_heartbeat_interval(Duration::from_secs(1))
+///     .with_handshake_timeout(Duration::from_secs(10));
+/// assert!(config.validate().is_ok());
+/// ```
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
@@ -16,27 +36,31 @@ pub struct Config {
     /// without a packet, or up to 10 intervals on an unreliable link. The default is 250 ms.
     #[serde(with = "humantime_serde")]
     pub heartbeat_interval: Duration,
-    /// Each interval is longer by a random part of this. Default: 20 ms.
+    /// The maximum random delay that is added to each heartbeat interval. The default is 20 ms.
     #[serde(with = "humantime_serde")]
     pub heartbeat_jitter: Duration,
-    /// A peer that was silent for so many intervals, or has taken nothing for as long, loses its link. Default: 20.
+    /// The number of heartbeat intervals after which a link is closed if the peer has sent nothing
+    /// or has accepted no data. The default is 20.
     pub max_missed_heartbeats: u32,
-    /// Time that a peer has to answer an offer, and that a link without use is kept. Default: 5 s.
+    /// The time that a peer has to answer a bond offer, and the idle timeout of an unused link. The
+    /// default is 5 s.
     #[serde(with = "humantime_serde")]
     pub handshake_timeout: Duration,
-    /// Messages that need not hurry wait so long for others to share a frame with. Default: 50 ms.
+    /// The maximum time for which a non-urgent message is delayed so that it can share a frame with
+    /// other messages. The default is 50 ms.
     #[serde(with = "humantime_serde")]
     pub batch_delay: Duration,
-    /// The node of the greater id dials so much later, so that both rarely dial at once. Default: 200 ms.
+    /// The time that the node with the greater id waits before dialing, which makes simultaneous
+    /// dials rare. The default is 200 ms.
     #[serde(with = "humantime_serde")]
     pub second_dial_delay: Duration,
-    /// Time before a peer that could not be reached, or whose link was lost, is dialled again. Default: 100 ms to
-    /// 5 s, jitter 0.5.
+    /// The backoff before a peer is dialed again after a failed dial or a lost link. The default is
+    /// 100 ms to 5 s, with a jitter of 0.5.
     pub redial: Backoff,
-    /// Time before a bond is offered again to a peer that has refused it or has not answered. Default: 1 s to 30 s,
-    /// jitter 0.5.
+    /// The backoff before a bond is offered again to a peer that has refused or not answered an
+    /// offer. The default is 1 s to 30 s, with a jitter of 0.5.
     pub offer_backoff: Backoff,
-    /// The rule that this node breaks.
+    /// The deliberate bug to enable.
     #[cfg(feature = "testing")]
     #[serde(skip)]
     #[doc(hidden)]
@@ -61,24 +85,27 @@ impl Default for Config {
     }
 }
 
-/// A configuration that cannot work.
+/// The error returned for an invalid bonds configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
-    /// A value that must be above zero.
-    #[error("{what} is zero; give a value above it")]
+    /// A duration that must be positive is zero.
+    #[error("{what} must be greater than zero")]
     Zero {
-        /// Which.
+        /// The name of the setting.
         what: &'static str,
     },
-    /// A live peer would be taken for silent.
+    /// The link timeout is shorter than two heartbeat intervals including jitter, so links to
+    /// healthy peers could time out.
     #[error(
-        "a peer is given up after {silence:?} of silence, and pings are up to {longest:?} apart: raise max_missed_heartbeats, or lower heartbeat_jitter"
+        "the link timeout of {silence:?} is too short for heartbeats that are up to {longest:?} \
+         apart; raise max_missed_heartbeats or lower heartbeat_jitter"
     )]
     ElectionTimeoutTooShort {
-        /// The silence after which a peer is given up.
+        /// The link timeout, which is `heartbeat_interval` times `max_missed_heartbeats`.
         silence: Duration,
-        /// The longest time between two pings.
+        /// The longest time between two heartbeats, which is `heartbeat_interval` plus
+        /// `heartbeat_jitter`.
         longest: Duration,
     },
 }
@@ -95,10 +122,24 @@ impl Config {
         with_offer_backoff(offer_backoff: Backoff);
     }
 
-    /// Checks that the values make sense together.
+    /// Checks that the configuration is valid.
     ///
     /// # Errors
-    /// The first rule that is broken.
+    ///
+    /// - [`Zero`](ConfigError::Zero) if `heartbeat_interval` or `handshake_timeout` is zero.
+    /// - [`ElectionTimeoutTooShort`](ConfigError::ElectionTimeoutTooShort) if
+    ///   `max_missed_heartbeats` intervals are shorter than twice the sum of `heartbeat_interval`
+    ///   and `heartbeat_jitter`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # mod smalti { pub mod groups { pub use smalti_consensus::bonds::Config as BondsConfig; } }
+    /// use smalti::groups::BondsConfig;
+    ///
+    /// let config = BondsConfig::default().with_max_missed_heartbeats(1);
+    /// assert!(config.validate().is_err());
+    /// ```
     pub fn validate(&self) -> Result<(), ConfigError> {
         let times = [
             ("heartbeat_interval", self.heartbeat_interval),
@@ -117,12 +158,12 @@ impl Config {
         Ok(())
     }
 
-    /// So much before its time a ping may come, where it has company.
+    /// Returns how early a ping may be sent in order to accompany other traffic.
     pub(super) fn earliest_ping(&self) -> Duration {
         self.heartbeat_interval / 2
     }
 
-    /// The silence after which a peer is given up.
+    /// Returns the time without progress after which a link is closed.
     pub(super) fn silence(&self) -> Duration {
         self.heartbeat_interval
             .saturating_mul(self.max_missed_heartbeats)

@@ -1,4 +1,4 @@
-//! What happens to bonds, and what they want done.
+//! The inputs, outputs and events of [`Bonds`](super::Bonds).
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -11,132 +11,142 @@ use smalti_base::wire::{CloseCode, Side};
 use super::messages::Frame;
 use crate::keys::{GroupKey, WriteAccess};
 
-/// Names a link of this node. Chosen by the driver, never twice the same.
+/// The id of a link on this node. The driver assigns ids and never reuses them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LinkId(pub u64);
 
-/// All that can happen to bonds.
+/// An input of [`Bonds`](super::Bonds).
 pub enum Input {
-    /// The catalog names the peer in these groups and no others. None: it is not in the catalog, or in no group.
-    /// Given whenever the content of its entry changes: a peer that was refused for a wrong proof is tried again then.
+    /// The catalog lists the peer in exactly these groups. The set is empty if the peer is in no
+    /// group or not in the catalog.
+    ///
+    /// The driver sends this input whenever the peer's entry changes. A bond that was refused
+    /// because of an invalid proof is then retried.
     Peer {
         /// The peer.
         peer: PeerId,
-        /// The groups that its entry names.
+        /// The groups that the peer's entry lists.
         groups: BTreeSet<GroupId>,
     },
-    /// This node is in the group from now on. Means nothing where it was already.
+    /// This node has joined the group. Ignored if the node is already a member.
     Joined {
         /// The group.
         group: GroupId,
-        /// Its key.
+        /// The group key.
         key: GroupKey,
-        /// Who may write to it, and whether this node may.
+        /// The group's write policy and this node's write access.
         access: WriteAccess,
-        /// Bonds are made only with peers that are [admitted](Self::Admitted).
+        /// Whether bonds are restricted to [admitted](Self::Admitted) peers.
         by_ticket: bool,
     },
-    /// The answer to [`Output::Judge`]: now or later, and again whenever it is another. Means nothing in a group that asks for no tickets.
+    /// The response to [`Output::Judge`], which the driver sends again whenever the result changes.
+    /// Ignored if the group requires no tickets.
     Admitted {
         /// The group.
         group: GroupId,
         /// The peer.
         peer: PeerId,
-        /// Whether its tickets let it in; `None` where that is not known, any more.
+        /// Whether the peer has a valid ticket, or `None` if an earlier result no longer applies.
         is_admitted: Option<bool>,
     },
-    /// This node is in the group no longer.
+    /// This node has left the group.
     Left(GroupId),
-    /// This node has left the group, and answers for what it was: it takes bonds that peers offer, and offers none. Until it is
-    /// in the group again, or [left](Self::Left) once more.
+    /// This node has left the group and answers as a departed member. The node accepts bond offers
+    /// but sends none, until it rejoins the group or receives [`Left`](Self::Left) again.
     Former {
         /// The group.
         group: GroupId,
-        /// Its key.
+        /// The group key.
         key: GroupKey,
-        /// Its write access, and whether this node had it.
+        /// The group's write policy and this node's write access before it left.
         access: WriteAccess,
     },
-    /// Bonds in the group are wanted with these peers, whatever the catalog says of them, and with no others that it does not name
-    /// there.
+    /// Requests bonds with these peers even if the catalog does not list them in the group.
+    /// Replaces the previous set for the group.
     Seek {
         /// The group.
         group: GroupId,
         /// The peers.
         peers: BTreeSet<PeerId>,
     },
-    /// The peer needs no answers from this node, which has left the group: their bond ends. Means nothing where this node is in the group.
+    /// Ends the bond with a peer that needs no more answers from this departed node. Ignored if
+    /// this node is a member of the group.
     Part {
         /// The group.
         group: GroupId,
         /// The peer.
         peer: PeerId,
     },
-    /// There is a link with the peer.
+    /// A link to the peer has been opened.
     LinkOpened {
-        /// Its name.
+        /// The id of the link.
         link: LinkId,
         /// The peer at the other end.
         peer: PeerId,
-        /// The peer's run.
+        /// The peer's incarnation.
         incarnation: Incarnation,
-        /// Which end has opened the link. [`Side::Dialer`] also answers an [`Output::Dial`] of the peer.
+        /// This node's side of the link. [`Side::Dialer`] also completes the [`Output::Dial`] for
+        /// the peer.
         side: Side,
-        /// Keying material of its connection under [`GROUPS_EXPORTER_LABEL`](super::GROUPS_EXPORTER_LABEL).
+        /// The connection's TLS keying material, exported with
+        /// [`GROUPS_EXPORTER_LABEL`](super::GROUPS_EXPORTER_LABEL).
         exporter: [u8; 32],
     },
-    /// The link that [`Output::Dial`] asked for cannot be had.
+    /// The dial that [`Output::Dial`] requested has failed.
     DialFailed(PeerId),
-    /// The link has ended, other than by [`Output::Close`], after which nothing is heard of it.
+    /// A link has been closed. This input does not follow an [`Output::Close`], after which the
+    /// driver reports nothing about the link.
     LinkClosed {
-        /// Which.
+        /// The link.
         link: LinkId,
-        /// The peer's code, where it has closed it with one.
+        /// The peer's close code, if it sent one.
         code: Option<CloseCode>,
     },
-    /// A frame came, without the length in front.
+    /// A frame has been received.
     Frame {
-        /// Over which link.
+        /// The link on which the frame arrived.
         link: LinkId,
-        /// Its bytes.
+        /// The frame without its length prefix.
         frame: Bytes,
     },
-    /// The transport has taken the oldest frame that was given to it and not reported yet.
+    /// The transport has accepted the oldest outstanding frame of the link.
     Sent(LinkId),
-    /// A group says something to a member. Lost where there is no bond, where the link is lost, or where more is
-    /// said than it carries.
+    /// Sends a group's message to a member. The message is lost if there is no bond, the link
+    /// fails, or the send queue overflows.
     Send {
         /// The group.
         group: GroupId,
         /// The member.
         peer: PeerId,
-        /// What is said, of [`PAYLOAD_LEN_MAX`](super::PAYLOAD_LEN_MAX) bytes at most.
+        /// The encoded message, of at most [`PAYLOAD_LEN_MAX`](super::PAYLOAD_LEN_MAX) bytes.
         payload: Bytes,
-        /// It may wait a little for others to share a frame with, as heartbeats of an idle group may.
+        /// Whether the message may be delayed briefly to share a frame with others, as the
+        /// heartbeats of an idle group may.
         can_wait: bool,
     },
-    /// What a bonded member has said is not of the group's protocol. It loses its link, with all its bonds.
+    /// A bonded member has sent a message that cannot be decoded. Its link is closed, which ends
+    /// all its bonds.
     Garbled {
         /// The group.
         group: GroupId,
         /// The member.
         peer: PeerId,
     },
-    /// A bonded member that has not proved that it may write has said what only writers say. It loses its link, with all
-    /// its bonds: none that keeps to the protocol does.
+    /// A bonded read-only member has sent a message that only writers may send. This is a protocol
+    /// violation, so its link is closed, which ends all its bonds.
     Overstepped {
         /// The group.
         group: GroupId,
         /// The member.
         peer: PeerId,
     },
-    /// The node shuts down: departs from all groups and closes all links, for good.
+    /// The node is shutting down. Leaves all groups and closes all links permanently.
     Close,
 }
 
 impl fmt::Debug for Input {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Neither keys nor keying material.
+        // Omit keys and keying material.
         match self {
             Self::Peer { peer, groups } => write!(f, "Peer({peer:?}, {groups:?})"),
             Self::Joined { group, .. } => write!(f, "Joined({group:?})"),
@@ -180,117 +190,130 @@ impl fmt::Debug for Input {
     }
 }
 
-/// What bonds want done.
+/// An output of [`Bonds`](super::Bonds).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Open a link to the peer. Answered by [`Input::LinkOpened`] or [`Input::DialFailed`].
+    /// Open a link to the peer. The driver responds with [`Input::LinkOpened`] or
+    /// [`Input::DialFailed`].
     Dial(PeerId),
-    /// Say whether the peer's tickets let it into the group. Answered by [`Input::Admitted`].
+    /// Validate the peer's tickets for the group. The driver responds with [`Input::Admitted`].
     Judge {
         /// The group.
         group: GroupId,
         /// The peer.
         peer: PeerId,
     },
-    /// Give a frame to the transport, after those before it. Answered by [`Input::Sent`].
+    /// Pass a frame to the transport, after all earlier frames. The driver responds with
+    /// [`Input::Sent`].
     Send {
-        /// Over which link.
+        /// The link on which to send the frame.
         link: LinkId,
         /// The frame.
         frame: Frame,
     },
     /// Close the link.
     Close {
-        /// Which.
+        /// The link.
         link: LinkId,
-        /// Why.
+        /// The reason for closing.
         code: CloseCode,
-        /// The connection is closed with the code, and what was not sent is lost. Otherwise the link alone ends, once
-        /// what it was given is sent, as far as that takes a few seconds at most.
+        /// Whether to close the whole connection with the code and discard unsent data. Otherwise,
+        /// only the link ends, after its frames have been sent or a few seconds have passed.
         at_once: bool,
     },
-    /// A bonded member says something.
+    /// Deliver a message from a bonded member to its group.
     Message {
-        /// In which group.
+        /// The group.
         group: GroupId,
-        /// Who.
+        /// The sender.
         peer: PeerId,
-        /// Whether it may write, as [`Event::Bonded`] says.
+        /// Whether the sender may write, as reported by [`Event::Bonded`].
         may_write: bool,
-        /// What.
+        /// The encoded message.
         payload: Bytes,
     },
-    /// Tell whoever is interested.
+    /// Report an event.
     Event(Event),
 }
 
-/// What becomes of bonds. For each group and peer, `Bonded` and `Unbonded` take turns.
+/// A change of a bond's state. For each group and peer, `Bonded` and `Unbonded` alternate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// Both have proved the group's key; messages can be sent.
+    /// Both nodes have proved that they know the group key, and can now exchange messages.
     Bonded {
         /// The group.
         group: GroupId,
         /// The member.
         peer: PeerId,
-        /// It has proved that it may write, or nobody in the group has to.
+        /// Whether the peer may write, because it has proved the write key or the group has none.
         may_write: bool,
     },
-    /// There is no bond any more.
+    /// The bond has ended.
     Unbonded {
         /// The group.
         group: GroupId,
         /// The member.
         peer: PeerId,
-        /// Why.
+        /// The reason why the bond has ended.
         why: Loss,
     },
-    /// No bond comes about, for now at least. Not repeated while the reason stays the same.
+    /// The bond could not be established. The event is not repeated while the reason stays the
+    /// same.
     Refused {
         /// The group.
         group: GroupId,
         /// The peer.
         peer: PeerId,
-        /// Why.
+        /// The reason for the failure.
         why: BondRefusal,
     },
 }
 
-/// Why a bond does not come about.
+/// The reason why a bond with a peer could not be established.
+///
+/// After an invalid proof, the bond is offered again only when the peer's catalog entry changes.
+/// Most other failures are retried with [`offer_backoff`](super::Config::offer_backoff).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BondRefusal {
-    /// The peer says that it is not in the group. It is asked again, later and later.
+    /// The peer reports that it is not in the group. The offer is retried with backoff.
     #[error("the peer is not in the group")]
     NotMember,
-    /// The peer says that this node's proof is wrong. It is not asked again before its entry changes.
-    #[error("the peer takes this node's proof of the group's key for wrong")]
+    /// The peer rejected this node's proof of the group key. The offer is retried when the peer's
+    /// catalog entry changes.
+    #[error("the peer rejected this node's proof of the group key")]
     ProofRejected,
-    /// The peer's proof is wrong. It is not asked again before its entry changes.
-    #[error("the peer does not prove the group's key")]
+    /// The peer's proof of the group key is invalid. The offer is retried when the peer's catalog
+    /// entry changes.
+    #[error("the peer's proof of the group key is invalid")]
     NotProved,
-    /// The peer says that this node's proof that it may write is wrong. It is not asked again before its entry changes.
-    #[error("the peer takes this node's proof of the group's write key for wrong")]
+    /// The peer rejected this node's proof of the write key. The offer is retried when the peer's
+    /// catalog entry changes.
+    #[error("the peer rejected this node's proof of the write key")]
     WriteProofRejected,
-    /// The peer says that it may write, and its proof is wrong. It is not asked again before its entry changes.
-    #[error("the peer does not prove the group's write key, though it says that it may write")]
+    /// The peer claims write access, but its proof of the write key is invalid. The offer is
+    /// retried when the peer's catalog entry changes.
+    #[error("the peer's proof of the write key is invalid")]
     WriteNotProved,
-    /// The peer takes none of this node's tickets, or no longer. It is asked again, later and later.
-    #[error("the peer takes none of this node's tickets")]
+    /// The peer does not accept, or no longer accepts, any of this node's tickets. The offer is
+    /// retried with backoff.
+    #[error("the peer rejected this node's tickets")]
     TicketRejected,
-    /// The peer has no ticket that this node takes, or no longer. A bond is offered as soon as it has one.
-    #[error("the peer has no ticket that lets it in")]
+    /// The peer has no valid ticket, or its ticket has expired. A bond is offered as soon as the
+    /// peer has a valid ticket.
+    #[error("the peer has no valid ticket")]
     NoTicket,
-    /// The peer does not answer. It is asked again, later and later.
-    #[error("the peer does not answer")]
+    /// The peer did not answer within the handshake timeout. The offer is retried with backoff.
+    #[error("the peer did not answer")]
     NoAnswer,
-    /// The peer has refused with a code that this version does not know. It is asked again, later and later.
-    #[error("the peer refuses: {0}")]
+    /// The peer refused the bond with a code that this version does not know. The offer is retried
+    /// with backoff.
+    #[error("the peer refused the bond: {0}")]
     Other(CloseCode),
 }
 
 impl BondRefusal {
-    /// What the peer's code means.
+    /// Converts the code in a peer's refusal.
     pub(super) const fn of(code: CloseCode) -> Self {
         match code {
             CloseCode::GROUP_NOT_MEMBER => Self::NotMember,
@@ -301,7 +324,7 @@ impl BondRefusal {
         }
     }
 
-    /// Whether asking again may help.
+    /// Returns whether retrying the offer cannot succeed.
     pub(super) const fn is_final(self) -> bool {
         match self {
             Self::ProofRejected
@@ -317,47 +340,52 @@ impl BondRefusal {
     }
 }
 
-/// Why a bond is lost.
+/// The reason why a bond has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Loss {
-    /// The peer has left the group, and said so.
+    /// The peer has announced that it left the group.
     #[error("the peer has left the group")]
     Departed,
-    /// This node has left the group, or shuts down.
+    /// This node has left the group or is shutting down.
     #[error("this node has left the group")]
     Left,
-    /// The peer takes the bond back, or offered it anew with a wrong proof.
+    /// One of the nodes has withdrawn the bond, or the peer has sent another offer with an invalid
+    /// proof.
     #[error("the bond was refused: {0}")]
     Refused(BondRefusal),
-    /// The link has ended, with the peer's code where it gave one.
-    #[error("the link has ended{}", .0.map(|code| format!(": {code}")).unwrap_or_default())]
+    /// The link was closed. Holds the peer's close code, if it sent one.
+    #[error("the link was closed{}", .0.map(|code| format!(": {code}")).unwrap_or_default())]
     Closed(Option<CloseCode>),
-    /// Nothing was heard of the peer for too long.
-    #[error("the peer was silent for too long")]
+    /// Nothing was received from the peer within the link timeout.
+    #[error("the peer's heartbeats timed out")]
     Silent,
-    /// The peer has taken nothing for too long.
-    #[error("the peer took nothing for too long")]
+    /// The peer accepted no data within the link timeout.
+    #[error("sending to the peer timed out")]
     Stalled,
-    /// Another link of the same peer takes the place of the bond's.
-    #[error("another link has taken the place of the bond's")]
+    /// A new link to the same peer has replaced the bond's link.
+    #[error("the link was replaced by a new one")]
     Replaced,
-    /// The peer has broken the protocol.
-    #[error("the peer has broken the protocol: {0}")]
+    /// The peer has violated the protocol.
+    #[error("protocol violation by the peer: {0}")]
     Violation(CloseCode),
 }
 
-/// Where this node stands with one peer in one group.
+/// The status of this node's bond with one peer in one group.
+///
+/// A *bond* is the authenticated session over which two members exchange a group's messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BondInfo {
     /// The peer.
     pub peer: PeerId,
-    /// The state of their bond.
+    /// The state of the bond.
     pub state: BondState,
-    /// The bond is up, and the peer has proved that it may write, or nobody in the group has to.
+    /// Whether the bond is established and the peer may write. In a group without a write key,
+    /// every member may write.
     pub may_write: bool,
-    /// The smoothed round-trip time of their link, once it was measured.
+    /// The smoothed round-trip time of the link, or `None` if it has not been measured yet.
     pub rtt: Option<Duration>,
-    /// About how many bytes this node has said in the group that their link has not taken yet; 32 MiB at most.
+    /// The approximate number of bytes that this node has queued for the peer in this group. The
+    /// queues of all groups on one link hold at most 32 MiB.
     pub waiting: usize,
 }
 
@@ -365,33 +393,34 @@ pub struct BondInfo {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum BondState {
-    /// There is no link. `None`: it is being dialled.
+    /// There is no link to the peer.
     Unlinked {
-        /// When it is dialled.
+        /// The time of the next dial, or `None` if a dial is in progress.
         until: Option<Instant>,
     },
-    /// This node's proof is on its way, or the peer's.
+    /// The nodes are exchanging their proofs of the group key.
     Proving,
-    /// It is up.
+    /// The bond is established.
     Bonded {
-        /// Since when.
+        /// The time at which the bond was established.
         since: Instant,
     },
-    /// It was refused, or the peer has left (`None`).
+    /// The bond was refused for the given reason, or the peer has left the group (`None`).
     Refused(Option<BondRefusal>),
 }
 
-/// What has happened since the start, in numbers.
+/// Counters of bond failures and dropped messages since the node started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Links that were closed because the peer has broken the protocol.
+    /// The number of links that were closed because of a protocol violation.
     pub violations: u64,
-    /// Offers with a wrong proof, of either kind.
+    /// The number of offers with an invalid proof of the group key or the write key.
     pub wrong_proofs: u64,
-    /// Offers in groups that this node is not in.
+    /// The number of offers for groups that this node is not in.
     pub not_member: u64,
-    /// Messages of this node that were dropped, for want of a bond or of room.
+    /// The number of outgoing messages that were dropped because there was no bond or the queue was
+    /// full.
     pub dropped: u64,
-    /// Messages of peers that were dropped because the bond had ended.
+    /// The number of incoming messages that were dropped because the bond had ended.
     pub stray: u64,
 }

@@ -1,4 +1,4 @@
-//! What goes out over one link and when, and whether the peer lives.
+//! The transmit path of one link: batching, backpressure, heartbeats and RTT measurement.
 
 use std::collections::VecDeque;
 
@@ -12,36 +12,38 @@ use super::link::Closing;
 use super::outbox::{Outbox, Said};
 use super::peer::Shared;
 
-/// Frames that the transport may hold and has not taken yet: one that it writes, and one to go on with.
+/// The maximum number of frames that the transport has not accepted yet. The transport writes one
+/// frame while the next one is ready.
 pub(super) const FRAMES_UNDER_WAY_MAX: usize = 2;
 
-/// Pings whose answers are waited for.
+/// The maximum number of unanswered pings that are tracked.
 const PINGS_MAX: usize = 16;
 
-/// A ping is answered where none was for so long, to measure the round trip.
+/// The interval at which pings are answered, so that the peer can measure the RTT.
 const ANSWERED_EVERY: Duration = Duration::from_secs(5);
 
-/// It is also answered where nothing was sent for so long: a peer that pings more often than this node may wait less long for it.
+/// A ping is also answered if nothing was sent for this long. A peer that pings more often than
+/// this node may have a shorter timeout.
 const QUIET_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Line {
     link: LinkId,
     outbox: Outbox,
-    /// Something waits that is to go out as soon as the transport takes it.
+    /// Whether a queued item must be sent as soon as the transport can accept it.
     hurry: bool,
-    /// When all else that waits is to go out.
+    /// The deadline for sending the non-urgent items.
     gather_until: Instant,
-    /// When the frames were given to the transport that it has not taken yet.
+    /// The submission time of each frame that the transport has not accepted yet.
     under_way: VecDeque<Instant>,
-    /// When the last frame was given to it.
+    /// The time at which the last frame was passed to the transport.
     sent_at: Instant,
     heard_at: Instant,
     next_ping_at: Instant,
-    /// When a ping was answered last.
+    /// The time at which a ping was last answered.
     answered_at: Option<Instant>,
     next_ping: u64,
-    /// Pings that were sent and not answered.
+    /// The number and send time of each unanswered ping.
     pings: VecDeque<(u64, Instant)>,
     rtt: Option<Estimate>,
 }
@@ -69,7 +71,7 @@ impl Line {
         self.rtt.map(Estimate::smoothed)
     }
 
-    /// How much waits that was said in a group.
+    /// Returns the number of bytes that are queued for `group`.
     pub(super) fn waiting(&self, group: GroupId) -> usize {
         self.outbox.waiting(group)
     }
@@ -78,31 +80,33 @@ impl Line {
         self.next_ping_at.min(self.gather_until)
     }
 
-    /// Queues what is to go out at once. Gives how many messages were dropped for it.
+    /// Queues an item for immediate sending. Returns the number of messages that were dropped to
+    /// make room.
     pub(super) fn say(&mut self, group: GroupId, said: Said) -> u64 {
         self.hurry = true;
         self.outbox.push(group, said)
     }
 
-    /// Queues what is to go out by `until`. Gives how many messages were dropped for it.
+    /// Queues an item to be sent by `until`. Returns the number of messages that were dropped to
+    /// make room.
     pub(super) fn say_by(&mut self, until: Instant, group: GroupId, said: Said) -> u64 {
         self.gather_until = self.gather_until.min(until);
         self.outbox.push(group, said)
     }
 
-    /// Forgets the messages of `group` that wait. Gives how many there were.
+    /// Discards the queued messages of `group`, and returns their number.
     pub(super) fn drop_messages(&mut self, group: GroupId) -> u64 {
         self.outbox.drop_messages(group)
     }
 
-    /// Gives the transport what is due, as far as it takes it.
+    /// Sends the frames that are due, up to the limit of frames in flight.
     pub(super) fn flush(&mut self, now: Instant, shared: &mut Shared) {
         while self.hurry && self.under_way.len() < FRAMES_UNDER_WAY_MAX {
             self.send_frame(now, shared);
         }
     }
 
-    /// Gives the transport all that waits.
+    /// Sends all queued items, ignoring the limit of frames in flight.
     pub(super) fn flush_all(&mut self, now: Instant, shared: &mut Shared) {
         self.hurry = true;
         while self.hurry {
@@ -110,7 +114,7 @@ impl Line {
         }
     }
 
-    /// Gives the transport one frame, of whatever waits.
+    /// Passes one frame of queued items to the transport.
     fn send_frame(&mut self, now: Instant, shared: &mut Shared) {
         if let Some((frame, ping)) = self.outbox.next_frame() {
             if let Some(number) = ping {
@@ -130,7 +134,7 @@ impl Line {
         }
     }
 
-    /// The transport has taken a frame.
+    /// Records that the transport has accepted the oldest frame.
     pub(super) fn sent(&mut self) {
         self.under_way.pop_front();
     }
@@ -141,7 +145,7 @@ impl Line {
         self.heard_at = now;
     }
 
-    /// The peer pings. This end answers, where that is due.
+    /// Handles a ping from the peer, and queues a pong if one is due.
     pub(super) fn take_ping(&mut self, now: Instant, number: u64) {
         let is_due = |at| now.since(at) >= ANSWERED_EVERY;
         if self.answered_at.is_none_or(is_due) || now.since(self.sent_at) >= QUIET_MAX {
@@ -167,12 +171,13 @@ impl Line {
         }
     }
 
-    /// Whether it is time to look at the link as a whole.
+    /// Returns whether the next heartbeat and its timeout checks are due.
     pub(super) fn is_beat_due(&self, now: Instant) -> bool {
         self.next_ping_at <= now
     }
 
-    /// A node that did not run itself cannot tell for how long others were silent.
+    /// Restarts the timeouts if this node was paused, because it cannot know whether the peer was
+    /// unresponsive during the pause.
     fn note_pause(&mut self, now: Instant, config: &Config) {
         if now.since(self.deadline()) > config.heartbeat_interval {
             self.heard_at = now;
@@ -197,20 +202,21 @@ impl Line {
         Ok(())
     }
 
-    /// Pings now, where that is due by `due_by`. Gives how much before its time that is.
+    /// Sends the next ping now if it is due by `due_by`. Returns how early the ping was sent.
     pub(super) fn ping_early(
         &mut self,
         now: Instant,
         due_by: Instant,
         shared: &mut Shared,
     ) -> Option<Duration> {
-        // An overdue ping may show a pause of this node, or the end of the link: that is for the timer to find out.
+        // An overdue ping may indicate a pause of this node or a failed link, which the timeout
+        // handler detects.
         let is_early = now < self.next_ping_at && self.next_ping_at <= due_by;
         let early = self.next_ping_at.since(now);
         (is_early && self.beat(now, shared).is_ok()).then_some(early)
     }
 
-    /// Pings, unless the link is to be given up: nothing is changed then.
+    /// Queues a ping. Returns an error and changes nothing if the link has timed out.
     fn beat(&mut self, now: Instant, shared: &mut Shared) -> Result<(), Closing> {
         let silence = shared.config.silence();
         if now.since(self.heard_at) >= silence {
@@ -233,7 +239,7 @@ impl Line {
         let is_gathering = !self.hurry && self.gather_until < Instant::FAR_FUTURE;
         assert!(
             self.outbox.is_empty() || is_gathering || self.under_way.len() >= FRAMES_UNDER_WAY_MAX,
-            "something waits though the transport takes it"
+            "items are queued although the transport has capacity"
         );
     }
 }

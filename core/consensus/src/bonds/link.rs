@@ -1,4 +1,4 @@
-//! One link to a peer, and the bonds on it.
+//! One link to a peer, and the handshakes of the bonds on that link.
 
 use std::collections::BTreeMap;
 
@@ -16,12 +16,12 @@ use super::outbox::Said;
 use super::peer::{Interest, Shared};
 use super::proof::{Ends, Proof};
 
-/// Offers that lead to nothing, within the time after which a silent peer is given up. A peer that makes more breaks
-/// the protocol.
+/// The maximum number of redundant or rejected offers within one link timeout. Exceeding the limit
+/// is a protocol violation.
 pub(super) const IDLE_OFFERS_MAX: u32 = 4_096;
 
-/// An offer counts for so many where a proof had to be checked that the peer may write, which takes far longer than one of the
-/// group's key.
+/// The cost of an offer with a write proof, relative to other offers. Verifying the signature takes
+/// much longer than verifying a proof of the group key.
 pub(super) const WRITE_PROOF_WEIGHT: u32 = 16;
 
 #[derive(Debug)]
@@ -30,17 +30,18 @@ pub(super) struct Link {
     pub(super) candidate: Candidate,
     peer: PeerId,
     ends: Ends,
-    /// One for each group in which a bond was offered, by either end. They outlast the membership: what the peer said
-    /// before it knew of the end is no violation.
+    /// The state of each group in which either end has offered a bond. An entry outlasts the
+    /// membership, so that messages which the peer sent before it learned of the end are not
+    /// treated as violations.
     bonds: BTreeMap<GroupId, Bond>,
-    /// Offers of the peer in groups that ask for tickets, while it is not known whether its own let it in.
+    /// The peer's offers that wait for the validation of its tickets.
     held: BTreeMap<GroupId, (Proof, Option<Signature>)>,
-    /// How many of them are up.
+    /// The number of established bonds.
     bonded: usize,
     line: Line,
-    /// Since when there is neither a bond nor a wish for one.
+    /// The time since which no bond has been established or wanted.
     unused_since: Option<Instant>,
-    /// A bound from below of the bonds' deadlines.
+    /// A lower bound of the bonds' deadlines.
     bonds_due_at: Instant,
     idle_offers: u32,
     idle_offers_since: Instant,
@@ -50,11 +51,11 @@ pub(super) struct Link {
 struct Bond {
     phase: Phase,
     own: OwnProof,
-    /// This node's proof that it may write, once it was made: it is the same each time, and takes long to make.
+    /// This node's cached write proof, which is deterministic and expensive to compute.
     own_write: Option<Signature>,
-    /// The peer's proof that it may write, by which the bond was made.
+    /// The peer's write proof with which the bond was established.
     write: Option<Signature>,
-    /// Whether it may, where the bond is up.
+    /// Whether the peer may write. Valid only while the bond is established.
     may_write: bool,
     failures: u32,
     /// The refusal that was reported last.
@@ -65,9 +66,10 @@ struct Bond {
 enum Phase {
     /// This node waits for the peer's proof.
     Offered { until: Instant },
-    /// Both proofs are there.
+    /// Both proofs have been exchanged.
     Bonded { since: Instant },
-    /// It did not come about, or the peer has left (`None`); offered again then, if it is still wanted.
+    /// The bond was refused, or the peer has left (`None`). If the bond is still wanted, it is
+    /// offered again at `retry_at`.
     Apart {
         why: Option<BondRefusal>,
         retry_at: Instant,
@@ -76,18 +78,18 @@ enum Phase {
     Left,
 }
 
-/// What the peer has of this node's proof, once all that was said so far has reached it.
+/// The state of this node's proof on the peer, once all queued items have arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum OwnProof {
-    /// It was never sent on this link.
+    /// The proof was never sent on this link.
     Unsent,
-    /// It counts.
+    /// The proof is valid.
     Stands,
-    /// It was taken back.
+    /// The proof was withdrawn.
     Withdrawn,
 }
 
-/// Why a link is closed by this end.
+/// The reason why this node closes a link, and how it closes the link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Closing {
     pub(super) code: CloseCode,
@@ -104,7 +106,7 @@ impl Closing {
         }
     }
 
-    /// The peer cannot be reached, or might as well not.
+    /// Closes the link immediately, because the peer is unresponsive.
     pub(super) const fn timed_out(loss: Loss) -> Self {
         Self {
             code: CloseCode::TIMED_OUT,
@@ -137,7 +139,7 @@ impl Link {
         };
         let is_unbound = mutant!(shared.config, ProofOfAnyLink);
         let ends = Ends {
-            // What was proved on an earlier connection proves nothing on this one.
+            // The exporter prevents the replay of a proof from an earlier connection.
             exporter: if is_unbound { [0; 32] } else { exporter },
             dialer,
             acceptor,
@@ -174,7 +176,8 @@ impl Link {
         self.line.deadline().min(self.bonds_due_at)
     }
 
-    /// The state of the bond in `group`, if there ever was something to it.
+    /// Returns the state of the bond in `group`, or `None` if none was offered or this node has
+    /// left.
     pub(super) fn state(&self, group: GroupId) -> Option<BondState> {
         Some(match self.bonds.get(&group)?.phase {
             Phase::Offered { .. } => BondState::Proving,
@@ -184,13 +187,13 @@ impl Link {
         })
     }
 
-    /// Whether there is a bond in `group`, and the peer may write there.
+    /// Returns whether a bond is established in `group` and the peer may write.
     pub(super) fn may_write(&self, group: GroupId) -> bool {
         let bond = self.bonds.get(&group);
         bond.is_some_and(|bond| bond.may_write && matches!(bond.phase, Phase::Bonded { .. }))
     }
 
-    /// Offers all bonds that are wanted and neither offered nor waiting for their time.
+    /// Offers each wanted bond that is not established, pending or backing off.
     pub(super) fn offer_wanted(&mut self, now: Instant, interest: &Interest, shared: &mut Shared) {
         for &group in interest.wanted() {
             let is_due = match self.bonds.get(&group).map(|bond| bond.phase) {
@@ -214,7 +217,7 @@ impl Link {
         }
     }
 
-    /// Sends this node's proof. False where it is not in the group.
+    /// Sends this node's proof. Returns `false` if this node is not in the group.
     fn send_proof(&mut self, group: GroupId, reply: bool, shared: &mut Shared) -> bool {
         let Some(keys) = shared.groups.get(&group) else {
             return false;
@@ -250,12 +253,12 @@ impl Link {
         shared.stats.dropped += self.line.say(group, said);
     }
 
-    /// A frame of the peer has come.
+    /// Records that a frame from the peer has arrived.
     pub(super) fn heard(&mut self, now: Instant, shared: &mut Shared) {
         self.line.heard(now, &shared.config);
     }
 
-    /// Queues a message of this node. False where there is no bond.
+    /// Queues a message. Returns `false` if there is no bond.
     pub(super) fn send(
         &mut self,
         now: Instant,
@@ -272,7 +275,7 @@ impl Link {
                 self.line
                     .say_by(now + shared.config.batch_delay, group, said)
             } else {
-                // A busy link needs no frames for its pings.
+                // Piggyback the next ping, so that a busy link needs no separate frames for pings.
                 self.ping_early(now, now + shared.config.earliest_ping(), shared);
                 self.line.say(group, said)
             };
@@ -280,21 +283,21 @@ impl Link {
         is_bonded
     }
 
-    /// Pings now, where that is due by `due_by`. Gives how much before its time that is.
+    /// Sends the next ping now if it is due by `due_by`. Returns how early the ping was sent.
     pub(super) fn ping_early(
         &mut self,
         now: Instant,
         due_by: Instant,
         shared: &mut Shared,
     ) -> Option<Duration> {
-        // A link that is of no use looks at itself when its own time comes.
+        // A link without bonds waits for its own timer, which also checks the idle timeout.
         if self.bonded == 0 {
             return None;
         }
         self.line.ping_early(now, due_by, shared)
     }
 
-    /// Takes in what the peer says.
+    /// Handles an item from the peer.
     pub(super) fn take(
         &mut self,
         now: Instant,
@@ -341,7 +344,7 @@ impl Link {
     ) -> Result<(), Closing> {
         let Some(keys) = shared.groups.get(&group) else {
             shared.stats.not_member += 1;
-            // An answer comes from a peer that does not know yet that this node has left.
+            // A reply comes from a peer that does not know yet that this node has left.
             if !reply {
                 self.say(group, Said::Refuse(CloseCode::GROUP_NOT_MEMBER), shared);
             }
@@ -351,7 +354,8 @@ impl Link {
             Side::Dialer => Side::Acceptor,
             Side::Acceptor => Side::Dialer,
         };
-        // This node's own proof, sent back to it, shows that the peer has heard it and no more.
+        // Reject a reflection of this node's own proof, which only shows that the peer has received
+        // it.
         let is_reflected_taken = mutant!(shared.config, ProofOfEitherEnd);
         let is_proved = keys.key.verify(peer_side, group, &self.ends, proof)
             || (is_reflected_taken
@@ -361,7 +365,8 @@ impl Link {
         if !is_proved {
             return self.take_wrong_proof(now, group, BondRefusal::NotProved, interest, shared);
         }
-        // A peer that the group asks for a ticket is no member of it without one, whatever keys it knows.
+        // If the group requires tickets, a peer without one is not a member, even if it knows the
+        // keys.
         let is_unchecked = mutant!(shared.config, TicketNotAsked);
         match interest.is_admitted(&group, shared) {
             Some(true) => {}
@@ -374,7 +379,7 @@ impl Link {
                 return self.count_idle_offer(now, 1, shared);
             }
             None => {
-                // An answer is to an offer that was taken back since.
+                // A reply belongs to an offer that has since been withdrawn.
                 if !reply {
                     self.held.insert(group, (*proof, write));
                 }
@@ -393,8 +398,9 @@ impl Link {
             None => (Phase::Left, OwnProof::Unsent, None),
         };
         if let Phase::Bonded { .. } = phase {
-            // A bond stays what it was made as: a peer that may write from now on departs first, and offers another. So a
-            // signature, which costs far more than the proof of the key, is checked once for each bond.
+            // The write access of a bond is fixed. A peer that gains write access departs first and
+            // offers a new bond. The signature, which is much more expensive than the proof of the
+            // group key, is therefore verified only once for each bond.
             if write != known {
                 return Err(Closing::violation(CloseCode::GROUP_WRITE_NOT_PROVED));
             }
@@ -405,7 +411,7 @@ impl Link {
         let weight = write.map_or(1, |_| WRITE_PROOF_WEIGHT);
         interest.trust(group, shared);
         match phase {
-            // The peer has this node's proof, or will have it: links keep their order.
+            // Links preserve order, so the peer receives this node's proof before any message.
             Phase::Offered { .. } => self.make_bond(now, group, write, shared),
             Phase::Bonded { .. } if reply => {}
             Phase::Bonded { .. } => {
@@ -413,7 +419,8 @@ impl Link {
                 return self.count_idle_offer(now, 1, shared);
             }
             Phase::Apart { .. } | Phase::Left if reply => {
-                // It answers an offer that was given up here. One that was taken back it will know of.
+                // This is a late reply to an offer that has timed out. If the offer was withdrawn
+                // instead, the peer will learn of that.
                 if own == OwnProof::Stands {
                     self.make_bond(now, group, write, shared);
                 } else {
@@ -431,7 +438,8 @@ impl Link {
         Ok(())
     }
 
-    /// The peer's tickets let it into the group: its offer is taken up that was held, and this node's own does not wait for its time.
+    /// Handles the acceptance of the peer's tickets. Processes the peer's held offer, and cancels
+    /// the backoff of this node's offer.
     pub(super) fn admitted(
         &mut self,
         now: Instant,
@@ -452,12 +460,13 @@ impl Link {
         }
     }
 
-    /// The peer's tickets do not let it into the group, or no longer.
+    /// Handles the rejection or expiry of the peer's tickets.
     pub(super) fn rejected(&mut self, now: Instant, group: GroupId, shared: &mut Shared) {
         let is_held = self.held.remove(&group).is_some();
         let bond = self.bonds.get(&group);
         let phase = bond.map(|bond| bond.phase);
-        // The peer can still take up an offer that has timed out here, and would have the bond alone.
+        // The peer can still accept an offer that has timed out locally, which would leave a
+        // half-open bond.
         let proof_stands = bond.is_some_and(|bond| bond.own == OwnProof::Stands);
         if is_held || proof_stands {
             let code = CloseCode::GROUP_TICKET_REJECTED;
@@ -469,7 +478,7 @@ impl Link {
             self.part(now, group, Some(why), shared);
         }
         if proof_stands {
-            // With its refusal the peer gives it up.
+            // The peer discards this node's proof when it receives the refusal.
             self.bond(group).own = OwnProof::Withdrawn;
         }
     }
@@ -510,7 +519,7 @@ impl Link {
         interest: &mut Interest,
         shared: &mut Shared,
     ) {
-        // A refusal takes back what the peer has offered before.
+        // A refusal withdraws the peer's earlier offer.
         self.held.remove(&group);
         let phase = self.bonds.get(&group).map(|bond| bond.phase);
         if let Some(Phase::Offered { .. } | Phase::Bonded { .. }) = phase {
@@ -538,7 +547,7 @@ impl Link {
                     payload,
                 });
             }
-            // It was said before the peer knew that the bond had ended.
+            // The peer sent the message before it learned that the bond had ended.
             Some(bond) if bond.own != OwnProof::Unsent => shared.stats.stray += 1,
             Some(_) | None => return Err(Closing::violation(CloseCode::GROUP_NOT_BONDED)),
         }
@@ -584,12 +593,12 @@ impl Link {
         });
     }
 
-    /// Ends the bond in `group` if there is one, and forgets what waits for the peer.
+    /// Ends the bond in `group` if there is one, and discards its queued messages.
     fn unbond(&mut self, group: GroupId, why: Loss, shared: &mut Shared) {
         let peer = self.peer;
         if matches!(self.bond(group).phase, Phase::Bonded { .. }) {
             self.bonded -= 1;
-            // The last words of a member that leaves go out before its farewell.
+            // A leaving member's last messages are still sent, ahead of its departure notice.
             if why != Loss::Left {
                 shared.stats.dropped += self.line.drop_messages(group);
             }
@@ -597,7 +606,7 @@ impl Link {
         }
     }
 
-    /// Notes that there is no bond, and when to offer it again.
+    /// Records that the bond has failed, and schedules the next offer.
     fn part(
         &mut self,
         now: Instant,
@@ -608,7 +617,8 @@ impl Link {
         let peer = self.peer;
         let patience = shared.config.silence();
         let bond = self.bond(group);
-        // One that ends at once, again and again, is offered less and less.
+        // Only a long-lived bond resets the backoff, so a flapping bond is offered less and less
+        // often.
         if matches!(bond.phase, Phase::Bonded { since } if now.since(since) >= patience) {
             bond.failures = 0;
         }
@@ -631,9 +641,10 @@ impl Link {
         self.bonds_due_at = self.bonds_due_at.min(retry_at);
     }
 
-    /// This node has left the group.
+    /// Ends the bond in `group` and withdraws this node's offer, because this node has left.
     pub(super) fn leave(&mut self, group: GroupId, shared: &mut Shared) {
-        // A held offer counts as one that arrives now. Without an answer the peer would think that this node has its proof.
+        // Treat a held offer as if it arrived now. Without a refusal, the peer would assume that
+        // this node has its proof.
         if !shared.groups.contains_key(&group) && self.held.remove(&group).is_some() {
             self.say(group, Said::Refuse(CloseCode::GROUP_NOT_MEMBER), shared);
         }
@@ -651,7 +662,7 @@ impl Link {
         }
     }
 
-    /// Ends all bonds, because the link ends.
+    /// Ends all bonds, because the link is closing.
     pub(super) fn unbond_all(&mut self, why: Loss, shared: &mut Shared) {
         let groups: Vec<GroupId> = self.bonds.keys().copied().collect();
         for group in groups {
@@ -660,7 +671,7 @@ impl Link {
         }
     }
 
-    /// Notes whether the link is of use.
+    /// Starts or stops the idle timeout, depending on whether any bond is established or wanted.
     pub(super) fn note_use(&mut self, now: Instant, interest: &Interest) {
         if self.bonded > 0 || !interest.wanted().is_empty() {
             self.unused_since = None;
@@ -669,7 +680,7 @@ impl Link {
         }
     }
 
-    /// Does what has become due.
+    /// Handles the offer timeouts, the idle timeout and the heartbeat.
     pub(super) fn handle_timeout(
         &mut self,
         now: Instant,
@@ -695,7 +706,7 @@ impl Link {
             match &mut bond.phase {
                 Phase::Offered { until } if *until <= now => unanswered.push(group),
                 Phase::Offered { until } => self.bonds_due_at = self.bonds_due_at.min(*until),
-                // Offered below, or as soon as it is wanted.
+                // The bond is offered below, or as soon as it is wanted.
                 Phase::Apart { retry_at, .. } if *retry_at <= now => {
                     *retry_at = Instant::FAR_FUTURE;
                 }
@@ -718,28 +729,28 @@ impl Link {
             let deadline = match bond.phase {
                 Phase::Bonded { .. } => {
                     bonded += 1;
-                    assert_eq!(bond.own, OwnProof::Stands, "a bond without our proof");
-                    assert!(shared.groups.contains_key(group), "a bond in no group");
+                    assert_eq!(bond.own, OwnProof::Stands, "a bond is established without the local proof");
+                    assert!(shared.groups.contains_key(group), "a bond is established in a group that this node is not in");
                     continue;
                 }
                 Phase::Offered { until } => {
-                    assert_eq!(bond.own, OwnProof::Stands, "an offer without our proof");
-                    assert!(shared.groups.contains_key(group), "an offer in no group");
+                    assert_eq!(bond.own, OwnProof::Stands, "an offer is pending without the local proof");
+                    assert!(shared.groups.contains_key(group), "an offer is pending in a group that this node is not in");
                     until
                 }
                 Phase::Apart { retry_at, .. } => retry_at,
                 Phase::Left => {
-                    assert_ne!(bond.own, OwnProof::Stands, "left and still offered");
+                    assert_ne!(bond.own, OwnProof::Stands, "the offer was not withdrawn after leaving");
                     continue;
                 }
             };
-            assert!(self.bonds_due_at <= deadline, "a bond is forgotten");
+            assert!(self.bonds_due_at <= deadline, "a bond's deadline is not scheduled");
         }
-        assert_eq!(self.bonded, bonded, "bonds are counted wrongly");
+        assert_eq!(self.bonded, bonded, "the count of established bonds is wrong");
         for group in interest.wanted() {
             assert!(
                 self.state(*group).is_some(),
-                "a bond that is wanted is not offered"
+                "a wanted bond was not offered"
             );
         }
     }

@@ -1,4 +1,4 @@
-//! The machine.
+//! [`Bonds`], the state machine that manages all links and bonds of a node.
 
 use std::cell::Cell;
 use std::collections::btree_map::{BTreeMap, Entry};
@@ -21,29 +21,31 @@ use super::proof::{ProofKey, WriteGuard};
 use super::together::Together;
 use crate::keys::{GroupKey, WriteAccess};
 
-/// Links of peers with which this node shares no group, as far as it knows. Beyond it new ones are closed at once.
+/// The maximum number of links to peers with which this node shares no known group. Further such
+/// links are closed immediately.
 pub(super) const GUESTS_MAX: usize = 256;
 
-/// All peers are checked each so many checks.
+/// The number of invariant checks between two checks of all peers.
 const FULL_CHECK_EVERY: u32 = 64;
 
-/// All bonds of one node. See the [module](super).
+/// The sans-IO state machine for all bonds of one node. See the [module documentation](super).
 pub struct Bonds {
     shared: Shared,
     peers: BTreeMap<PeerId, Peer>,
-    /// The links that are up, each its peer's present one.
+    /// The peer of each open link. Each peer has at most one link.
     links: BTreeMap<LinkId, PeerId>,
-    /// When something is due for whom.
+    /// The next deadline of each peer.
     deadlines: BTreeSet<(Instant, PeerId)>,
     together: Together,
     closed: bool,
-    /// The peer that the last step was about.
+    /// The peer that the last step affected.
     touched: Option<PeerId>,
     checks: Cell<u32>,
 }
 
 impl Bonds {
-    /// The bonds of `local`, which is in no group yet and knows of nobody. The configuration must be valid.
+    /// Creates the state machine of the node `local`, with no groups and no peers. `config` must be
+    /// valid.
     #[must_use]
     pub const fn new(local: PeerId, config: Config, rng: ChaCha8Rng) -> Self {
         Self {
@@ -71,7 +73,7 @@ impl Bonds {
         }
     }
 
-    /// Where this node stands in `group` with each peer that it has, or wants, a bond with.
+    /// Returns the status of each established or wanted bond in `group`.
     pub fn topology(&self, group: GroupId) -> impl Iterator<Item = BondInfo> + '_ {
         self.peers.values().filter_map(move |peer| {
             let link = peer.link.as_ref();
@@ -96,19 +98,19 @@ impl Bonds {
         })
     }
 
-    /// What has happened since the start.
+    /// Returns the counters since the node started.
     #[must_use]
     pub const fn stats(&self) -> Stats {
         self.shared.stats
     }
 
-    /// How many links are up.
+    /// Returns the number of open links.
     #[must_use]
     pub fn links(&self) -> usize {
         self.links.len()
     }
 
-    /// Lets `change` happen to a peer, and brings everything in line with it.
+    /// Applies `change` to a peer, and then updates its offers, dials, link index and deadline.
     fn with_peer<R>(
         &mut self,
         now: Instant,
@@ -215,7 +217,7 @@ impl Bonds {
         });
     }
 
-    /// Whether a link with `peer` would be one too many of those that are of no use to this node.
+    /// Returns whether a link to `peer` would exceed [`GUESTS_MAX`].
     fn has_too_many_guests(&self, peer: PeerId) -> bool {
         let peer = self.peers.get(&peer);
         let is_guest =
@@ -254,18 +256,19 @@ impl Bonds {
             if let Err(closing) = result {
                 peer.close_link(closing, shared);
             } else if is_heartbeat {
-                // This ping also tells the peer's transport what has arrived.
+                // This ping also carries the transport's acknowledgement of the received frame.
                 link.ping_early(now, now + shared.config.earliest_ping(), shared);
             }
         });
         if is_heartbeat {
-            // The peers may have been pinged as well. The smaller id goes on and the greater answers, so that their pings do not cross.
+            // Other peers may have been pinged too. The node with the smaller id pings and the
+            // other one responds, so that their pings do not cross.
             let local = self.shared.local;
             self.ping_together(now, |peer| local < peer);
         }
     }
 
-    /// Has the links with these peers ping now, where they would soon.
+    /// Sends the pings that are due soon to the peers that `is_among` selects.
     fn ping_together(&mut self, now: Instant, is_among: impl Fn(PeerId) -> bool) {
         let Some(due_by) = self.together.due_by(now, &self.shared.config) else {
             return;
@@ -282,7 +285,8 @@ impl Bonds {
         }
     }
 
-    /// Without a look at wishes and dials, which it does not change.
+    /// Queues a message. This fast path skips the updates of offers and dials, which a message does
+    /// not affect.
     fn send(&mut self, now: Instant, group: GroupId, id: PeerId, payload: Bytes, can_wait: bool) {
         self.touched = Some(id);
         let mut is_queued = false;
@@ -313,8 +317,8 @@ impl Bonds {
         }
     }
 
-    /// What a member has said cannot be read, or is not for it to say: it breaks the protocol, unless the bond has ended
-    /// since.
+    /// Closes the link of a member that has sent an undecodable or unauthorized message, unless the
+    /// bond has ended since.
     fn violated(&mut self, now: Instant, group: GroupId, id: PeerId, code: CloseCode) {
         let link = self.peers.get(&id).and_then(|peer| peer.link.as_ref());
         let state = link.and_then(|link| link.state(group));
@@ -344,12 +348,12 @@ impl Bonds {
     }
 }
 
-/// Whether a frame has a ping, and nothing that a group would answer.
+/// Returns whether a frame contains a ping and no item for any group.
 fn is_heartbeat(items: &[Item]) -> bool {
     matches!(items, [Item::Ping(_)] | [Item::Pong(_), Item::Ping(_)])
 }
 
-/// Takes note of when something is due for `peer`.
+/// Updates the entry of `peer` in `deadlines`.
 fn note_deadline(peer: &mut Peer, deadlines: &mut BTreeSet<(Instant, PeerId)>) {
     let due_at = peer.due_at();
     if due_at != peer.deadline {
@@ -497,7 +501,7 @@ impl Machine for Bonds {
         assert_eq!(self.peers.values().filter(up).count(), self.links.len());
         for (id, peer) in &self.links {
             let link = self.peers.get(peer).and_then(|peer| peer.link.as_ref());
-            assert_eq!(link.map(|link| link.id), Some(*id), "a link is nobody's");
+            assert_eq!(link.map(|link| link.id), Some(*id), "a link does not belong to its peer");
         }
         let due = |peer: &&Peer| peer.deadline < Instant::FAR_FUTURE;
         assert_eq!(

@@ -1,7 +1,7 @@
-//! What two nodes say on their link, and how it is framed.
+//! The wire format of a link.
 //!
-//! A frame is a sequence of items, so that one carries what is said in many groups. An item that belongs to a group
-//! names it; the payload of a message follows its header as it is.
+//! A frame is a sequence of items, so one frame can carry the messages of many groups. An item that
+//! belongs to a group names that group. A message's payload follows its header unchanged.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -10,67 +10,69 @@ use smalti_base::wire::{Alpn, CloseCode, FRAME_HEADER_LEN, encode_into};
 
 use super::proof::Proof;
 
-/// The protocol of links between members of groups.
+/// The ALPN protocol id of links between group members.
 pub const GROUPS_ALPN: Alpn = Alpn::new("/smalti/groups/1");
 
-/// The label under which the keying material of proofs is exported, with an empty context.
+/// The TLS exporter label for the keying material to which proofs are bound. The context is empty.
 pub const GROUPS_EXPORTER_LABEL: &[u8] = b"EXPORTER-smalti-groups";
 
-/// The longest payload of one message, in bytes.
+/// The maximum payload length of one message, in bytes.
 pub const PAYLOAD_LEN_MAX: usize = (16 << 20) + (128 << 10);
 
-/// A frame takes no further item once it is so long, in bytes.
+/// The length in bytes at which no further item is added to a frame.
 pub(super) const FRAME_LEN_AIM: usize = 64 << 10;
 
 /// An upper bound of an item's length without its payload, in bytes.
 const HEADER_LEN_MAX: usize = 144;
 
-/// The longest frame, in bytes, without the length in front.
+/// The maximum length of a frame without its length prefix, in bytes.
 pub const FRAME_LEN_MAX: usize = FRAME_LEN_AIM + HEADER_LEN_MAX + PAYLOAD_LEN_MAX;
 
-/// The most items in one frame.
+/// The maximum number of items in one frame.
 pub const ITEMS_MAX: usize = 1_024;
 
-/// Longer payloads are handed on as they are; shorter ones are cheaper to copy.
+/// The maximum length of a payload that is copied into the frame buffer. Longer payloads are passed
+/// on without copying.
 const COPIED_LEN_MAX: usize = 2_048;
 
-/// One thing that is said.
+/// One item of a frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Item {
-    /// Asks for a [`Pong`](Self::Pong) of the same number.
+    /// A heartbeat, which requests a [`Pong`](Self::Pong) with the same number.
     Ping(u64),
-    /// The answer. Of several pings only the last need be answered.
+    /// The response to a ping. Of several pings, only the last one needs a response.
     Pong(u64),
-    /// The sender offers a bond in the group, and proves that it may.
+    /// The sender offers a bond in the group, and proves its membership.
     Offer {
         /// The group.
         group: GroupId,
-        /// The sender's proof of its key, for this link.
+        /// The sender's proof of the group key, which is bound to this link.
         proof: Proof,
-        /// It answers an offer, and needs no answer.
+        /// Whether this offer replies to an offer, and therefore needs no reply.
         reply: bool,
-        /// The sender's proof for this link that it may write, where the group asks for one and it may.
+        /// The sender's proof of the write key, if it has that key. The proof is bound to this
+        /// link.
         write: Option<Signature>,
     },
-    /// The sender refuses the bond, and takes its own offer back if it has made one.
+    /// The sender refuses the bond, and withdraws its own offer if it has made one.
     Refuse {
         /// The group.
         group: GroupId,
-        /// Why.
+        /// The reason for the refusal.
         code: CloseCode,
     },
-    /// The sender has left the group, and takes its offer back.
+    /// The sender has left the group, and withdraws its offer.
     Depart(GroupId),
     /// A message to a bonded member.
     Message {
         /// The group.
         group: GroupId,
-        /// What the group's own protocol says.
+        /// The encoded message of the group's protocol.
         payload: Bytes,
     },
 }
 
-/// What an item looks like on the wire, but for a payload, which follows.
+/// The encoding of an item. A message's payload follows the header.
 #[derive(Serialize, Deserialize)]
 enum Header {
     Ping(u64),
@@ -89,7 +91,7 @@ enum Header {
         group: GroupId,
         len: u32,
     },
-    /// An offer of one that may write.
+    /// An offer with a write proof.
     OfferToWrite {
         group: GroupId,
         proof: Proof,
@@ -98,30 +100,32 @@ enum Header {
     },
 }
 
-/// A frame that is not a sequence of items.
+/// The error returned for a frame that cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ItemError {
-    /// An item is not what it must be.
-    #[error("a frame has something else than an item in it")]
+    /// An item's header is malformed.
+    #[error("the frame contains a malformed item")]
     Malformed,
-    /// A payload is longer than the frame that carries it.
-    #[error("a payload of {len} bytes is announced, and {left} are left in the frame")]
+    /// A payload extends beyond the end of the frame.
+    #[error("a payload of {len} bytes exceeds the {left} bytes that remain in the frame")]
     Truncated {
-        /// The length announced.
+        /// The declared length of the payload.
         len: u32,
-        /// How many bytes there are.
+        /// The number of bytes that remain in the frame.
         left: usize,
     },
-    /// There are too many.
+    /// The frame has more than [`ITEMS_MAX`] items.
     #[error("a frame has more than {ITEMS_MAX} items")]
     TooMany,
 }
 
-/// The items of a frame; payloads share its memory.
+/// Decodes the items of a frame. Payloads share the frame's memory.
 ///
 /// # Errors
-/// [`ItemError`] where it is not a frame of this protocol.
+///
+/// Returns an [`ItemError`] if a header is malformed, a payload is truncated, or the frame has too
+/// many items.
 pub fn decode(frame: &Bytes) -> Result<Vec<Item>, ItemError> {
     let mut items = Vec::new();
     let mut rest = &frame[..];
@@ -172,20 +176,20 @@ pub fn decode(frame: &Bytes) -> Result<Vec<Item>, ItemError> {
     Ok(items)
 }
 
-/// A frame that is ready for a stream: its length, then its items.
+/// An encoded frame, which consists of a length prefix and the items.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
     chunks: Vec<Bytes>,
 }
 
 impl Frame {
-    /// Its bytes in order, the length in front included.
+    /// Returns the frame's bytes in order, including the length prefix.
     #[must_use]
     pub fn into_chunks(self) -> Vec<Bytes> {
         self.chunks
     }
 
-    /// What the receiver takes for the frame: all its bytes but the length in front.
+    /// Returns the frame's bytes without the length prefix, as the receiver decodes them.
     #[must_use]
     pub fn body(&self) -> Bytes {
         let mut body = BytesMut::with_capacity(self.len());
@@ -195,17 +199,17 @@ impl Frame {
         body.freeze().slice(FRAME_HEADER_LEN..)
     }
 
-    /// Its length in bytes, the length in front included.
+    /// Returns the length in bytes, including the length prefix.
     fn len(&self) -> usize {
         self.chunks.iter().map(Bytes::len).sum()
     }
 }
 
-/// Puts items into a frame.
+/// Encodes items into a frame.
 pub(super) struct FrameBuilder {
-    /// All but the payloads that are not copied.
+    /// The frame's bytes, except for the payloads that are not copied.
     buffer: BytesMut,
-    /// Those, and where in the buffer they belong.
+    /// The payloads that are not copied, each with its offset in `buffer`.
     apart: Vec<(usize, Bytes)>,
     apart_len: usize,
     items: usize,
@@ -227,7 +231,7 @@ impl FrameBuilder {
         self.items == 0
     }
 
-    /// Whether it takes no further item.
+    /// Returns whether the frame has reached its item limit or its target length.
     pub(super) fn is_full(&self) -> bool {
         self.items == ITEMS_MAX || self.len() >= FRAME_LEN_AIM
     }
@@ -236,7 +240,7 @@ impl FrameBuilder {
         self.buffer.len() - FRAME_HEADER_LEN + self.apart_len
     }
 
-    /// Adds an item; a payload has [`PAYLOAD_LEN_MAX`] bytes at most.
+    /// Adds an item. A payload must not exceed [`PAYLOAD_LEN_MAX`] bytes.
     pub(super) fn push(&mut self, item: Item) {
         let (header, payload) = match item {
             Item::Ping(number) => (Header::Ping(number), Bytes::new()),

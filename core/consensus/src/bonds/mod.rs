@@ -1,12 +1,13 @@
-//! Bonds: the links between the members of groups, over which the groups' own protocols speak.
+//! Authenticated sessions between group members, multiplexed over one link for each peer.
 //!
-//! A node has one [`Bonds`] for all its groups and one link to each peer that it shares a group with, whatever their
-//! number. A *bond* is a pair of nodes in one group that have proved its key to each other on the present link; only
-//! then do messages of the group pass. Heartbeats belong to the link, not to its bonds.
+//! A node has one [`Bonds`] state machine for all its groups, and one link to each peer with which
+//! it shares any group. A *bond* exists once two nodes have proved to each other on their current
+//! link that they know a group's key. The group's messages flow only over a bond. Heartbeats belong
+//! to the link and are shared by all its bonds.
 //!
-//! Messages may be lost, with their link or where more is said than it carries; what arrives of one link's life
-//! arrives in order and once. The book's page on bonds has the exchange, what a proof is bound to, and which tests
-//! hold which invariant.
+//! Messages are lost if their link fails or its send queue overflows. On one link, a group's
+//! messages arrive in order and at most once. The book's page on bonds describes the handshake, the
+//! data to which a proof is bound, and the tests of each invariant.
 
 mod config;
 mod io;

@@ -1,4 +1,4 @@
-//! What waits to be sent over one link.
+//! The send queues of one link.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -10,13 +10,13 @@ use smalti_base::wire::CloseCode;
 use super::messages::{Frame, FrameBuilder, Item};
 use super::proof::Proof;
 
-/// The most that the messages of one link may weigh together.
+/// The maximum total size of the queued messages of one link, in bytes.
 pub(super) const WEIGHT_MAX: usize = 32 << 20;
 
-/// What a message weighs beside its bytes, so that empty ones are bounded too.
+/// The size that is added for each message, so that the number of empty messages is bounded too.
 const MESSAGE_WEIGHT: usize = 256;
 
-/// Something said in one group.
+/// A queued item of one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Said {
     Offer {
@@ -62,16 +62,18 @@ struct SendQueue {
     weight: usize,
 }
 
-/// The messages that wait for one link: a send queue for each group, in order within it, and a place for a ping and for a pong. Send queues
-/// take turns, one item each, so that no group waits for another's backlog.
+/// The outgoing items of one link: a FIFO queue for each group, one ping and one pong.
 ///
-/// Where its messages weigh more than [`WEIGHT_MAX`] together, the heaviest send queue loses its oldest message, until they
-/// do not: a group that says more than the link carries pays for it itself. Only messages are ever dropped.
+/// The queues are served round-robin, one item at a time, so that one group's backlog does not
+/// block other groups.
+///
+/// While the total size exceeds [`WEIGHT_MAX`], the largest queue drops its oldest message.
+/// Overload therefore affects only the group that causes it. Handshake items are never dropped.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     send_queues: BTreeMap<GroupId, SendQueue>,
     weight: usize,
-    /// The group whose turn was last.
+    /// The group that was served last.
     last: Option<GroupId>,
     ping: Option<u64>,
     pong: Option<u64>,
@@ -82,12 +84,12 @@ impl Outbox {
         self.send_queues.is_empty() && self.ping.is_none() && self.pong.is_none()
     }
 
-    /// How much the messages of a group weigh together.
+    /// Returns the total size of the queued messages of `group`.
     pub(super) fn waiting(&self, group: GroupId) -> usize {
         self.send_queues.get(&group).map_or(0, |queue| queue.weight)
     }
 
-    /// Adds what is said in `group`. Gives how many messages had to go for it.
+    /// Queues an item for `group`. Returns the number of messages that were dropped to make room.
     pub(super) fn push(&mut self, group: GroupId, said: Said) -> u64 {
         let weight = said.weight();
         let send_queue = self.send_queues.entry(group).or_default();
@@ -125,7 +127,7 @@ impl Outbox {
         Some(said)
     }
 
-    /// Forgets the messages of `group` that wait. Gives how many there were.
+    /// Discards the queued messages of `group`, and returns their number.
     pub(super) fn drop_messages(&mut self, group: GroupId) -> u64 {
         let Some(send_queue) = self.send_queues.get_mut(&group) else {
             return 0;
@@ -143,17 +145,17 @@ impl Outbox {
         dropped as u64
     }
 
-    /// Asks for a heartbeat; a ping that still waits is replaced.
+    /// Queues a ping, replacing any queued ping.
     pub(super) const fn ping(&mut self, number: u64) {
         self.ping = Some(number);
     }
 
-    /// Answers a ping; only the last one is answered.
+    /// Queues a pong, replacing any queued pong.
     pub(super) const fn pong(&mut self, number: u64) {
         self.pong = Some(number);
     }
 
-    /// The next frame, and the number of the ping in it.
+    /// Builds the next frame. Also returns the number of the ping in the frame, if there is one.
     pub(super) fn next_frame(&mut self) -> Option<(Frame, Option<u64>)> {
         let mut frame = FrameBuilder::new();
         let ping = self.ping.take();
@@ -186,16 +188,16 @@ impl Outbox {
     pub(super) fn check_invariants(&self) {
         let mut weight = 0;
         for send_queue in self.send_queues.values() {
-            assert!(!send_queue.said.is_empty(), "an empty send queue is kept");
+            assert!(!send_queue.said.is_empty(), "an empty send queue was not removed");
             let of_send_queue: usize = send_queue.said.iter().map(Said::weight).sum();
             assert_eq!(
                 send_queue.weight, of_send_queue,
-                "a send queue is weighed wrongly"
+                "the size of a send queue is wrong"
             );
             weight += of_send_queue;
         }
-        assert_eq!(self.weight, weight, "the send queues are weighed wrongly");
-        assert!(weight <= WEIGHT_MAX, "too much waits for a link");
+        assert_eq!(self.weight, weight, "the total size of the send queues is wrong");
+        assert!(weight <= WEIGHT_MAX, "the send queues exceed their size limit");
     }
 }
 
@@ -270,10 +272,10 @@ mod tests {
         assert_eq!(departs, 2, "only messages are dropped");
         assert!(
             kept.contains(&(1, 0)),
-            "the quiet group has lost its message"
+            "the message of the quiet group was dropped"
         );
         let of_loud: Vec<_> = kept.iter().filter(|(group, _)| *group == 2).collect();
-        assert_eq!(of_loud.first(), Some(&&(2, 10)), "the oldest go first");
+        assert_eq!(of_loud.first(), Some(&&(2, 10)), "the oldest messages are dropped first");
         assert_eq!(of_loud.last(), Some(&&(2, 39)));
     }
 

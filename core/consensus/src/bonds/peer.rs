@@ -1,4 +1,4 @@
-//! One peer: what is wanted of it, whether there is a link, and when to dial.
+//! The state of one peer: the wanted bonds, the link and the dial schedule.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -12,7 +12,7 @@ use super::io::{Event, LinkId, Loss, Output, Stats};
 use super::link::{Closing, Link};
 use super::proof::{ProofKey, WriteGuard};
 
-/// What all peers of the machine share.
+/// The state that all peers of [`Bonds`](super::Bonds) share.
 pub(super) struct Shared {
     pub(super) local: PeerId,
     pub(super) config: Config,
@@ -23,21 +23,21 @@ pub(super) struct Shared {
     pub(super) stats: Stats,
 }
 
-/// What this node proves in one group, and checks the others by.
+/// The keys with which this node creates and verifies proofs in one group.
 pub(super) struct Keys {
     pub(super) key: ProofKey,
     pub(super) write: WriteGuard,
     pub(super) kind: Membership,
 }
 
-/// How this node is in a group.
+/// The kind of this node's membership in a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Membership {
-    /// It wants bonds with all who know the key.
+    /// The node bonds with every peer that knows the group key.
     Open,
-    /// It wants bonds with those whose tickets let them in.
+    /// The node bonds only with peers that also have a valid ticket.
     ByTicket,
-    /// It has left the group, and only takes bonds that are offered.
+    /// The node has left the group, and only accepts offers.
     Former,
 }
 
@@ -52,7 +52,7 @@ impl Keys {
 }
 
 impl Shared {
-    /// Whether this node wants bonds in the group.
+    /// Returns whether this node is a current member, and therefore offers bonds in the group.
     fn is_member(&self, group: &GroupId) -> bool {
         self.groups.get(group).is_some_and(|keys| !keys.is_former())
     }
@@ -71,15 +71,16 @@ impl Shared {
     }
 }
 
-/// In which groups a bond with a peer is wanted: those that both are in as far as is known, but for those whose key
-/// one of the two has not proved to the other.
+/// The groups in which this node wants a bond with a peer. These are the groups that both nodes are
+/// known to be in, except those in which a proof has failed.
 #[derive(Debug, Default)]
 pub(super) struct Interest {
     named: BTreeSet<GroupId>,
-    /// The peer is asked there all the same.
+    /// The groups in which a bond is wanted even if the catalog does not list the peer.
     sought: BTreeSet<GroupId>,
     distrusted: BTreeSet<GroupId>,
-    /// Whether the peer's tickets let it in, where groups ask for them; `None` while that is being found out.
+    /// Whether the peer has a valid ticket, for each group that requires one. The value is `None`
+    /// while the validation is pending.
     admitted: BTreeMap<GroupId, Option<bool>>,
     wanted: BTreeSet<GroupId>,
 }
@@ -96,7 +97,8 @@ impl Interest {
         self.wanted = all.filter(|it| self.is_wanted(it, shared)).collect();
     }
 
-    /// Whether the peer's tickets let it into the group; `None` where that is not known.
+    /// Returns whether the peer is admitted to the group, or `None` if its tickets have not been
+    /// validated yet.
     pub(super) fn is_admitted(&self, group: &GroupId, shared: &Shared) -> Option<bool> {
         match shared.asks_for_tickets(group) {
             true => self.admitted.get(group).copied().flatten(),
@@ -104,7 +106,8 @@ impl Interest {
         }
     }
 
-    /// Notes that it is to be found out whether the peer is let into the group; whether that is new.
+    /// Marks the peer's tickets for `group` as pending validation. Returns whether a validation
+    /// must be requested.
     pub(super) fn judge(&mut self, group: GroupId, shared: &Shared) -> bool {
         let is_new = shared.asks_for_tickets(&group) && !self.admitted.contains_key(&group);
         if is_new {
@@ -117,7 +120,7 @@ impl Interest {
         self.sought.contains(&group)
     }
 
-    /// This node has joined the group or left it.
+    /// Resets the state of `group` after this node has joined or left it.
     fn membership_changed(&mut self, group: GroupId, shared: &Shared) {
         self.distrusted.remove(&group);
         self.admitted.remove(&group);
@@ -153,11 +156,11 @@ impl Interest {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Dial {
-    /// There is nothing to dial for.
+    /// No dial is needed.
     Idle,
-    /// It is dialled then.
+    /// The peer is dialed at this time.
     Waiting(Instant),
-    /// It is being dialled.
+    /// A dial is in progress.
     UnderWay,
 }
 
@@ -166,11 +169,12 @@ pub(super) struct Peer {
     pub(super) interest: Interest,
     pub(super) link: Option<Link>,
     pub(super) dial: Dial,
-    /// Dials and links that came to nothing, in a row.
+    /// The number of consecutive failed dials and links.
     failures: u32,
-    /// Wishes have changed, or the link: offers may be due that no deadline knows of.
+    /// Whether the wanted bonds or the link have changed, so that offers may be due before any
+    /// deadline.
     offers_due: bool,
-    /// The deadline that the machine knows of.
+    /// The deadline that is registered in [`Bonds`](super::Bonds).
     pub(super) deadline: Instant,
 }
 
@@ -187,14 +191,14 @@ impl Peer {
         }
     }
 
-    /// Whether there is nothing to remember.
+    /// Returns whether this peer has no state worth retaining.
     pub(super) fn is_forgotten(&self) -> bool {
         let Interest { named, sought, .. } = &self.interest;
         let is_asked = !named.is_empty() || !sought.is_empty();
         !is_asked && self.link.is_none() && self.dial == Dial::Idle
     }
 
-    /// Whether there is a link that is of no use to this node.
+    /// Returns whether the peer has a link on which no bond is established or wanted.
     pub(super) fn is_guest(&self) -> bool {
         let link = self.link.as_ref();
         self.interest.wanted.is_empty() && link.is_some_and(|link| link.bonded() == 0)
@@ -205,7 +209,7 @@ impl Peer {
         self.offers_due = true;
     }
 
-    /// This node has joined the group or left it.
+    /// Updates the bond in `group` after this node has joined or left the group.
     pub(super) fn membership_changed(&mut self, group: GroupId, shared: &mut Shared) {
         self.offers_due = true;
         self.interest.membership_changed(group, shared);
@@ -216,7 +220,7 @@ impl Peer {
         }
     }
 
-    /// The peer is asked for a bond in the group from now on, whether or not the catalog names it there; or no longer.
+    /// Sets whether a bond in `group` is wanted regardless of the catalog.
     pub(super) fn seek(&mut self, group: GroupId, is_sought: bool, shared: &mut Shared) {
         let has_changed = if is_sought {
             self.interest.sought.insert(group)
@@ -227,13 +231,14 @@ impl Peer {
             self.offers_due = true;
             self.interest.update(group, shared);
         }
-        // A member whose entry is late offers another bond at once, and one that has left offers none.
+        // A member whose catalog entry is late offers a new bond immediately, and a departed member
+        // offers none.
         if has_changed && !is_sought && !self.interest.named.contains(&group) {
             self.part(group, shared);
         }
     }
 
-    /// The peer's tickets let it into the group from now on, or no longer.
+    /// Applies the result of validating the peer's tickets for `group`.
     pub(super) fn admit(
         &mut self,
         now: Instant,
@@ -244,7 +249,7 @@ impl Peer {
         self.offers_due = true;
         match is_admitted {
             Some(_) => drop(self.interest.admitted.insert(group, is_admitted)),
-            // Asked about anew, where it is still of interest.
+            // The tickets are validated again if the bond is still of interest.
             None => drop(self.interest.admitted.remove(&group)),
         }
         self.interest.update(group, shared);
@@ -263,7 +268,7 @@ impl Peer {
         }
     }
 
-    /// Has the peer judged in the groups that ask for tickets.
+    /// Requests the validation of the peer's tickets in each group that requires them.
     fn judge(&mut self, shared: &mut Shared) {
         let peer = self.id;
         let all = self.interest.named.union(&self.interest.sought).copied();
@@ -275,7 +280,7 @@ impl Peer {
         }
     }
 
-    /// Ends the bond in the group.
+    /// Ends the bond in `group`.
     pub(super) fn part(&mut self, group: GroupId, shared: &mut Shared) {
         self.offers_due = true;
         if let Some(link) = &mut self.link {
@@ -295,7 +300,7 @@ impl Peer {
         }
     }
 
-    /// The link has ended.
+    /// Ends all bonds of the link, and returns the link's id.
     pub(super) fn link_lost(&mut self, why: Loss, shared: &mut Shared) -> Option<LinkId> {
         let mut link = self.link.take()?;
         link.unbond_all(why, shared);
@@ -343,7 +348,7 @@ impl Peer {
         shared.outputs.push_back(Output::Dial(self.id));
     }
 
-    /// Brings dialling and offers in line with what is wanted.
+    /// Sends the offers and schedules the dial that the wanted bonds require.
     pub(super) fn settle(&mut self, now: Instant, shared: &mut Shared) {
         let offers_due = std::mem::take(&mut self.offers_due);
         if offers_due {
@@ -380,7 +385,7 @@ impl Peer {
         }
     }
 
-    /// When something is due.
+    /// Returns the next deadline of the link or the dial.
     pub(super) fn due_at(&self) -> Instant {
         let link = self.link.as_ref().map(Link::deadline);
         let dial = match self.dial {
@@ -392,24 +397,24 @@ impl Peer {
     }
 
     pub(super) fn check_invariants(&self, shared: &Shared) {
-        assert_eq!(self.deadline, self.due_at(), "a deadline is not known");
-        assert!(!self.is_forgotten(), "a peer is kept for nothing");
+        assert_eq!(self.deadline, self.due_at(), "the registered deadline is stale");
+        assert!(!self.is_forgotten(), "an unused peer was not removed");
         let all = self.interest.named.union(&self.interest.sought).copied();
         let wanted: BTreeSet<_> = all
             .filter(|group| self.interest.is_wanted(group, shared))
             .collect();
-        assert_eq!(self.interest.wanted, wanted, "wishes are not up to date");
+        assert_eq!(self.interest.wanted, wanted, "the set of wanted bonds is stale");
         match &self.link {
             Some(link) => {
                 link.check_invariants(&self.interest, shared);
                 assert!(
                     !matches!(self.dial, Dial::Waiting(_)),
-                    "dialled in spite of a link"
+                    "a dial is scheduled although a link exists"
                 );
             }
             None => assert!(
                 wanted.is_empty() || self.dial != Dial::Idle,
-                "a peer with a common group is not dialled"
+                "a peer with a common group is not dialed"
             ),
         }
     }

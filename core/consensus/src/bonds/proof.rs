@@ -1,4 +1,4 @@
-//! Proofs of a group's key, and of its write key, worth nothing but on one link, from one of its ends.
+//! Proofs of a group's key and write key. Each proof is valid only for one end of one link.
 
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
@@ -8,28 +8,29 @@ use zeroize::Zeroizing;
 
 use crate::keys::{GroupKey, WriteAccess, WriteVerifier};
 
-/// A proof, as it is sent.
+/// An HMAC that proves knowledge of a group key.
 pub type Proof = [u8; 32];
 
-/// What both ends of a link know, and a proof is bound to.
+/// The channel binding of a link, which both ends know and every proof includes.
 #[derive(Clone, Copy)]
 pub(super) struct Ends {
-    /// Keying material of the connection, under [`GROUPS_EXPORTER_LABEL`](super::GROUPS_EXPORTER_LABEL).
+    /// The connection's TLS keying material, exported with
+    /// [`GROUPS_EXPORTER_LABEL`](super::GROUPS_EXPORTER_LABEL).
     pub(super) exporter: [u8; 32],
-    /// The peer that has opened the link.
+    /// The peer that opened the link.
     pub(super) dialer: PeerId,
-    /// The peer that was dialled.
+    /// The peer that accepted the link.
     pub(super) acceptor: PeerId,
 }
 
 impl std::fmt::Debug for Ends {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // Without the keying material.
+        // Omit the keying material.
         write!(f, "Ends({:?} to {:?})", self.dialer, self.acceptor)
     }
 }
 
-/// The part of a group's key that proofs are made with.
+/// The key for proofs, which is derived from the group key.
 pub(super) struct ProofKey(Zeroizing<[u8; 32]>);
 
 impl ProofKey {
@@ -37,19 +38,19 @@ impl ProofKey {
         Self(key.derive("smalti 1 proof of a group key"))
     }
 
-    /// The proof that the end at `side` of the link knows the key of `group`.
+    /// Returns the proof that the `side` end of the link knows the key of `group`.
     pub(super) fn prove(&self, side: Side, group: GroupId, ends: &Ends) -> Proof {
         self.mac(side, group, ends).finalize().into_bytes().into()
     }
 
-    /// Whether `proof` is that of the end at `side`. Takes the same time for every wrong proof.
+    /// Returns whether `proof` is valid for the `side` end. The comparison takes constant time.
     pub(super) fn verify(&self, side: Side, group: GroupId, ends: &Ends, proof: &Proof) -> bool {
         self.mac(side, group, ends).verify_slice(proof).is_ok()
     }
 
     fn mac(&self, side: Side, group: GroupId, ends: &Ends) -> Hmac<Sha256> {
         let mut mac =
-            Hmac::<Sha256>::new_from_slice(&self.0[..]).expect("HMAC takes keys of any length");
+            Hmac::<Sha256>::new_from_slice(&self.0[..]).expect("HMAC accepts keys of any length");
         for part in bound_to(b"smalti group bond 1", side, &group, ends) {
             mac.update(part);
         }
@@ -57,8 +58,8 @@ impl ProofKey {
     }
 }
 
-/// All that a proof is bound to, so that it is worth nothing elsewhere: each part of a length that never varies for one
-/// `purpose`.
+/// Returns the data to which a proof is bound, which prevents its use elsewhere. For a given
+/// `purpose`, each part has a fixed length.
 fn bound_to<'a>(
     purpose: &'a [u8],
     side: Side,
@@ -78,7 +79,7 @@ fn bound_to<'a>(
     ]
 }
 
-/// Proves that this node may write, where it may, and checks the others' proofs.
+/// Creates this node's write proofs if it is a writer, and verifies those of its peers.
 pub(super) struct WriteGuard {
     verifier: Option<WriteVerifier>,
     signer: Option<SecretKey>,
@@ -95,15 +96,15 @@ impl WriteGuard {
         }
     }
 
-    /// The proof that the end at `side` of the link may write to `group`; `None` where it may not, or where nobody asks
-    /// for one.
+    /// Returns the proof that the `side` end of the link may write to `group`, or `None` if this
+    /// node is a reader or the group has no write key.
     pub(super) fn prove(&self, side: Side, group: GroupId, ends: &Ends) -> Option<Signature> {
         let signer = self.signer.as_ref()?;
         Some(signer.sign(&Self::message(side, group, ends)))
     }
 
-    /// Whether what the end at `side` says of itself is true: it proves that it may write, or does not say so. Where
-    /// nobody asks for a proof there is none to be given.
+    /// Returns whether the `side` end has sent a valid write proof or none at all. In a group
+    /// without a write key, every write proof is invalid.
     pub(super) fn verify(
         &self,
         side: Side,
@@ -121,12 +122,13 @@ impl WriteGuard {
         }
     }
 
-    /// Whether a peer may write that has given `proof`, which is [verified](Self::verify).
+    /// Returns whether a peer may write, given its [verified](Self::verify) `proof`.
     pub(super) const fn admits(&self, proof: Option<&Signature>) -> bool {
         self.verifier.is_none() || proof.is_some()
     }
 
-    /// What is signed. Not what a proof of the group's key is made of: neither is ever worth anything as the other.
+    /// Returns the message to sign. Its label differs from that of a group key proof, so neither
+    /// proof can be used as the other.
     fn message(side: Side, group: GroupId, ends: &Ends) -> Vec<u8> {
         bound_to(b"smalti group write proof 1", side, &group, ends).concat()
     }
@@ -143,7 +145,7 @@ mod tests {
         acceptor: PeerId::from_bytes([2; 32]),
     };
 
-    /// Asserts that `verify` takes what was made for the dialer of `ENDS` in "group" there, and nowhere else.
+    /// Asserts that `verify` accepts a proof only for the dialer of `ENDS` in the group "group".
     fn assert_worth_nothing_elsewhere(verify: impl Fn(Side, GroupId, &Ends) -> bool) {
         let group = GroupId::from("group");
         assert!(verify(Side::Dialer, group, &ENDS));
@@ -158,9 +160,9 @@ mod tests {
         assert!(!verify(Side::Acceptor, group, &ENDS), "reflected");
         assert!(
             !verify(Side::Acceptor, group, &crossed),
-            "on a crossing link"
+            "used on the link of a simultaneous dial"
         );
-        assert!(!verify(Side::Dialer, group, &crossed), "reflected there");
+        assert!(!verify(Side::Dialer, group, &crossed), "reflected on the link of a simultaneous dial");
         assert!(
             !verify(Side::Dialer, GroupId::from("other"), &ENDS),
             "another group"
@@ -173,7 +175,7 @@ mod tests {
             acceptor: third,
             ..ENDS
         };
-        assert!(!verify(Side::Dialer, group, &passed_on), "passed on");
+        assert!(!verify(Side::Dialer, group, &passed_on), "forwarded to a third node");
         let posed = Ends {
             dialer: third,
             ..ENDS
@@ -212,7 +214,8 @@ mod tests {
             !other.verify(Side::Dialer, group, &ENDS, proof.as_ref()),
             "another key"
         );
-        // What proves the group's key, signed by whoever it may be, says nothing of writing.
+        // A signature over the message of a group key proof is not a write proof, even if a writer
+        // signs it.
         let message = bound_to(b"smalti group bond 1", Side::Dialer, &group, &ENDS).concat();
         let of_bond = key.signer().sign(&message);
         assert!(!writer.verify(Side::Dialer, group, &ENDS, Some(&of_bond)));
@@ -232,7 +235,7 @@ mod tests {
             assert!(guard.verify(Side::Dialer, group, &ENDS, None));
             assert!(!guard.admits(None) && guard.admits(proof.as_ref()));
         }
-        assert!(open.admits(None), "there is nothing to prove");
+        assert!(open.admits(None), "an open group requires no write proof");
         assert!(!open.verify(Side::Dialer, group, &ENDS, proof.as_ref()));
     }
 }

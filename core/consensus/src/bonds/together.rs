@@ -1,23 +1,26 @@
-//! When the other links of a node ping along with one.
+//! Synchronizes the heartbeats of a node's links.
 //!
-//! To wake an idle node costs far more than a ping does. So a node pings on all its links at one time, and its peers, which answer a ping
-//! with theirs, fall into step with it: Mirollo and Strogatz (1990), *Synchronization of Pulse-Coupled Biological Oscillators*.
+//! Waking an idle node costs much more than sending a ping. A node therefore pings all its links at
+//! the same time. Its peers respond with their own pings and so synchronize with it. See Mirollo
+//! and Strogatz (1990), *Synchronization of Pulse-Coupled Biological Oscillators*.
 
 use smalti_base::time::{Duration, Instant};
 
 use super::config::Config;
 
-/// A ping may always come so many times less than an interval early.
+/// A ping may always be sent early by the heartbeat interval divided by this number.
 const NEAR: u32 = 8;
 
-/// Pings come earlier than that once in so many intervals at most. Else a ping that goes around a circle of nodes could set off the next one
-/// where it began, again and again, and all would ping twice as often.
+/// A larger shift is allowed only once in this many intervals. Otherwise, a ping that travels
+/// around a cycle of nodes could repeatedly trigger the next ping at its origin, and all nodes
+/// would ping twice as often.
 const SHIFTED_EVERY: u32 = 8;
 
-/// How early the pings of one node may come.
+/// Limits how early a node sends its pings.
 #[derive(Debug)]
 pub(super) struct Together {
-    /// The links are looked at once for all pings that come at about the same time.
+    /// The earliest time of the next scan. The links are scanned only once for pings that occur at
+    /// about the same time.
     looks_at: Instant,
     may_shift_at: Instant,
 }
@@ -30,7 +33,8 @@ impl Together {
         }
     }
 
-    /// A link pings. Those whose pings are due by the time that this gives do so too.
+    /// Returns the time up to which scheduled pings are sent now, together with the current ping.
+    /// Returns `None` if the links were scanned recently.
     pub(super) fn due_by(&mut self, now: Instant, config: &Config) -> Option<Instant> {
         if now < self.looks_at {
             return None;
@@ -43,7 +47,7 @@ impl Together {
         })
     }
 
-    /// A ping has come so much before its time.
+    /// Records that a ping was sent `early` before its scheduled time.
     pub(super) fn pinged(&mut self, now: Instant, early: Duration, config: &Config) {
         if early > config.heartbeat_interval / NEAR {
             self.may_shift_at = now + config.heartbeat_interval.saturating_mul(SHIFTED_EVERY);

@@ -1,38 +1,40 @@
-//! What is heard of members that may only read.
+//! Filters the messages of read-only members.
 //!
-//! In a group with a [write verifier](crate::keys::WriteVerifier) some members have not proved that they may
-//! write. They may be anybody who knows the group's key, so nothing of the group may rest on what they say: they get all that
-//! a member gets, and of what they say only that is heard which concerns them alone. Nor does an honest one say anything
-//! else, so that whoever does is shut out.
+//! In a group with a [write verifier](crate::keys::WriteVerifier), some members have not proved
+//! write access. Any node that knows the group key can be such a member, so no decision of the
+//! group may depend on their messages. They receive everything that other members receive, but only
+//! their messages about themselves are accepted. An honest read-only member sends nothing else, so
+//! any other message is a protocol violation that ends the bond.
 
 use super::certificate::Kept;
 use super::config::LeadershipPreference;
 use super::messages::{Hello, Message};
 use super::types::Index;
 
-/// Whether a member that may only read says such a thing.
+/// Returns whether a read-only member may send `message`.
 pub(crate) const fn may_say(message: &Message) -> bool {
     match message {
-        // Which member it is.
+        // The sender describes itself.
         Message::Hello(_) | Message::Schema(_) | Message::Holds { .. } => true,
-        // How far it has come, by which it is sent what comes next: only those of voters count for anything else.
+        // The sender's progress determines the entries that it receives next. Only the progress of
+        // voters counts towards a quorum.
         Message::AppendReply(_) => true,
-        // It wants to read, or lacks something.
+        // Read and catch-up requests.
         Message::ReadIndex { .. }
         | Message::Fetch { .. }
         | Message::FetchManifest
         | Message::FetchState { .. }
         | Message::FetchChunk { .. } => true,
-        // It has left, or wants to stop.
+        // The sender has left or wants to stop.
         Message::Farewell | Message::AskToStop => true,
-        // What it has kept, which is checked by a certificate and not believed.
+        // Retained state is not trusted, but verified against a certificate.
         Message::Kept(kept) => matches!(
             **kept,
             Kept::Offer(_) | Kept::Chunks { .. } | Kept::Entries { .. }
         ),
         // Commands.
         Message::Forward { .. } | Message::OpenSession { .. } => false,
-        // Which member leads.
+        // Leadership.
         Message::PreVote(_)
         | Message::RequestVote(_)
         | Message::Vote(_)
@@ -41,19 +43,19 @@ pub(crate) const fn may_say(message: &Message) -> bool {
         | Message::NotLeader { .. }
         | Message::Cleared(_)
         | Message::MayStop => false,
-        // What the log is, and the state.
+        // The contents of the log and the state.
         Message::Append(_)
         | Message::ReadIndexReply { .. }
         | Message::Fetched { .. }
         | Message::Gone { .. }
         | Message::Manifest(_)
         | Message::Chunk { .. } => false,
-        // Which generations there are, and what becomes of them.
+        // Generation changes.
         Message::Merge(_) | Message::Recovery(_) => false,
     }
 }
 
-/// What is heard of a message of a member that may only read; `None` where it is not for it to say.
+/// Sanitizes a message from a read-only member. Returns `None` if the member may not send it.
 pub(crate) fn heard(message: Message) -> Option<Message> {
     match message {
         Message::Hello(hello) => Some(Message::Hello(Box::new(of_itself(&hello)))),
@@ -61,8 +63,11 @@ pub(crate) fn heard(message: Message) -> Option<Message> {
     }
 }
 
-/// What a hello says of its sender alone. That it never votes is so whatever it says; and what it says of the group could send
-/// members to a generation that does not exist, or keep them from one that does.
+/// Strips a hello down to the fields that describe its sender.
+///
+/// The sender is treated as an observer regardless of its stated preference. Its claims about the
+/// group are dropped, because they could direct members to a nonexistent generation or away from an
+/// existing one.
 const fn of_itself(hello: &Hello) -> Hello {
     Hello {
         terms: hello.terms,

@@ -1,9 +1,12 @@
-//! Certificates: how a writer that begins anew knows that what readers have kept is what the group had committed.
+//! Certificates, which let a restarted writer verify the state that readers have retained.
 //!
-//! Members that may only read can be anybody who knows the group's key, so nothing rests on their word. They may still be all
-//! that is left of a group in memory. So the leader tells them, with each commit, what their log comes to, and proves by the
-//! write key that it said so. A writer knows that key, and can check what a reader gives back. A reader can keep the latest
-//! certificate to itself and show an earlier one: no later one is known to the writer that asks.
+//! Any node that knows the group key can be a read-only member, so readers are not trusted. They
+//! may nevertheless hold the only surviving copy of an in-memory group. With each commit, the
+//! leader therefore sends them a digest of the log, authenticated with the write key. A writer
+//! knows that key and can verify the state that a reader returns.
+//!
+//! A reader can withhold the latest certificate and present an older one. The writer cannot detect
+//! this, because it knows of no later certificate.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -15,32 +18,33 @@ use super::store::Manifest;
 use super::types::{Generation, Index, Position};
 use crate::keys::WriteKey;
 
-/// That a log was committed up to some entry, and what it holds. Proved by the write key.
+/// A statement of the contents of a committed log prefix, authenticated with the write key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Certificate {
-    /// The generation whose log it is.
+    /// The generation to which the log belongs.
     pub generation: Generation,
-    /// The last entry that is covered.
+    /// The last entry that the certificate covers.
     pub at: Position,
-    /// Parts of the log that end there. The state follows from each of them alone.
+    /// Log segments that end at that entry. Each one suffices to rebuild the state.
     pub stretches: Vec<Stretch>,
-    /// Computed from all the above and the group's id, with the write key.
+    /// A MAC over the other fields and the group id, computed with the write key.
     pub proof: Digest,
 }
 
-/// A part of the log, from its beginning or from a snapshot on.
+/// A log segment that starts at the first entry or after a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Stretch {
-    /// The snapshot before it, and the digest of its manifest. `None`: the stretch begins with entry 1.
+    /// The position and manifest digest of the preceding snapshot, or `None` if the segment starts
+    /// at entry 1.
     pub after: Option<(Position, Digest)>,
-    /// The running digest of its entries.
+    /// The running digest of the entries.
     pub digest: Digest,
-    /// Their bytes, about: a member that is given more is deceived.
+    /// The approximate size of the entries in bytes. A source that sends more is dishonest.
     pub bytes: u64,
 }
 
 impl Stretch {
-    /// One without entries.
+    /// Creates an empty segment.
     pub(crate) fn new(after: Option<(Position, Digest)>) -> Self {
         Self {
             after,
@@ -49,13 +53,13 @@ impl Stretch {
         }
     }
 
-    /// The index before its first entry.
+    /// Returns the index before the first entry.
     pub(crate) fn start(&self) -> Index {
         self.after
             .map_or(Index::ZERO, |(position, _)| position.index)
     }
 
-    /// Adds the entry that follows.
+    /// Appends the next entry.
     pub(crate) fn push(&mut self, entry: &Entry) {
         let entry_bytes = wire::encode(entry).expect("an entry can be encoded");
         let parts = [&self.digest.as_bytes()[..], &entry_bytes];
@@ -65,7 +69,7 @@ impl Stretch {
 }
 
 impl Certificate {
-    /// One of `group` that whoever knows `key` believes.
+    /// Creates a certificate for `group` that any holder of `key` can verify.
     pub(crate) fn new(
         key: &WriteKey,
         group: &GroupId,
@@ -82,10 +86,10 @@ impl Certificate {
         }
     }
 
-    /// Whether somebody who knows `key` has made it for `group`.
+    /// Returns whether a holder of `key` has created this certificate for `group`.
     pub(crate) fn is_genuine(&self, key: &WriteKey, group: &GroupId) -> bool {
         let expected = prove(key, group, self.generation, self.at, &self.stretches);
-        // In constant time: how long it takes must not tell how much of a guess is right.
+        // The comparison runs in constant time, so that timing does not leak the MAC.
         blake3::Hash::from_bytes(*expected.as_bytes()) == *self.proof.as_bytes()
     }
 }
@@ -101,58 +105,58 @@ fn prove(
     key.authenticate(&covered.expect("numbers and digests can be encoded"))
 }
 
-/// What is said of the state that members keep which may only read.
+/// A message about the certified state that read-only members retain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Kept {
-    /// From the leader, for such a member to keep.
+    /// A certificate that the leader sends to a reader to store.
     Certificate(Box<Certificate>),
-    /// A writer that looks for the group asks such a member what it has.
+    /// A writer that is looking for the group requests a reader's offer.
     Ask,
-    /// The answer. `None`: nothing that it could prove.
+    /// The reader's response, or `None` if it has no certified state.
     Offer(Option<Box<Offer>>),
-    /// Asks for chunks of the snapshot.
+    /// Requests snapshot chunks.
     FetchChunks {
-        /// Where the snapshot lies.
+        /// The position of the snapshot.
         position: Position,
-        /// The first of them.
+        /// The number of the first chunk.
         first: u32,
     },
-    /// As many of them as go into one message; none where the snapshot is no longer there.
+    /// The chunks that fit into one message. The list is empty if the snapshot was discarded.
     Chunks {
-        /// As asked.
+        /// The number of the first requested chunk.
         first: u32,
-        /// One after the other.
+        /// Consecutive chunks.
         chunks: Vec<Bytes>,
     },
-    /// Asks for entries of the log.
+    /// Requests log entries.
     FetchEntries {
-        /// The first.
+        /// The index of the first entry.
         first: Index,
-        /// The last.
+        /// The index of the last entry.
         last: Index,
     },
-    /// As many of them as go into one message; none where they are no longer there.
+    /// The entries that fit into one message. The list is empty if they were compacted.
     Entries {
-        /// As asked.
+        /// The index of the first requested entry.
         first: Index,
-        /// One after the other.
+        /// Consecutive entries.
         entries: Vec<Entry>,
     },
 }
 
-/// What a member has that may only read, and can prove.
+/// The certified state that a read-only member can serve.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
-    /// The proof.
+    /// The certificate that covers the state.
     pub certificate: Certificate,
-    /// Which of its stretches the member has.
+    /// The index of the certificate's segment that the member holds.
     pub stretch: u32,
-    /// The manifest of the snapshot before that, if there is one.
+    /// The manifest of the snapshot that precedes the segment, if any.
     pub manifest: Option<Manifest>,
 }
 
 impl Offer {
-    /// The stretch that is offered, where all fits together and was certified with `key`.
+    /// Returns the offered segment if the offer is consistent and was certified with `key`.
     pub(crate) fn check(&self, key: &WriteKey, group: &GroupId) -> Option<Stretch> {
         let certificate = &self.certificate;
         let stretch = certificate.stretches.get(self.stretch as usize)?;
@@ -163,7 +167,7 @@ impl Offer {
 }
 
 impl Manifest {
-    /// Its position and its digest: two snapshots that differ in anything have different ones.
+    /// Returns the position and digest that uniquely identify this manifest.
     pub(crate) fn name(&self) -> (Position, Digest) {
         let encoded = wire::encode(self).expect("numbers and digests can be encoded");
         (

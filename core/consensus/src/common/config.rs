@@ -1,26 +1,30 @@
-//! How a group is run.
+//! The consensus settings of a group member.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// The most voters a group may have, but for one more while another is replaced.
+/// The maximum number of old or new voters in a configuration.
 pub const VOTERS_MAX: usize = 7;
 
-/// No time that is waited for may be longer: a year. Some of them are doubled and added up.
+/// The maximum configured duration, one year. The limit prevents overflow when durations are
+/// doubled and added.
 pub(crate) const TIME_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 
-/// The most entries that may be asked for at a time: far more than an answer carries.
+/// The maximum number of entries per fetch request, which is far more than fit in a response.
 const FETCH_BATCH_MAX: u32 = 65_536;
 
-/// Whether promises outlive the process that made them. All members of a group have the same: those that forget
-/// and members that do not are never counted together.
+/// The durability of a group's log and votes.
+///
+/// All members of a group must use the same class, so a quorum never mixes in-memory and durable
+/// members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum StorageClass {
-    /// In memory: a member that starts again is another one. Default.
+    /// The state is stored in memory, and a restarted node joins as a new member. This is the
+    /// default.
     #[default]
     Volatile,
-    /// On a disk that is synchronised before anything is answered.
+    /// The state is stored on disk, and is synced before a vote or an acknowledgement is sent.
     Durable,
 }
 
@@ -28,6 +32,17 @@ pub enum StorageClass {
 ///
 /// The variants are listed from most to least preferred. A preference affects elections and
 /// leadership transfers, but it does not guarantee which member leads.
+///
+/// # Examples
+///
+/// ```
+/// # mod smalti { pub mod groups { pub use smalti_consensus::*; } }
+/// use smalti::groups::LeadershipPreference;
+///
+/// // Wait three times as long as other voters before starting an election.
+/// let preference = LeadershipPreference::Reluctant { factor: 3 };
+/// assert_ne!(preference, LeadershipPreference::default());
+/// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum LeadershipPreference {
@@ -56,80 +71,101 @@ impl LeadershipPreference {
     }
 }
 
-/// The consensus settings of one member of a group. Members may use different settings.
+/// The consensus settings of one member of a group.
+///
+/// Members of the same group may use different settings. Each field has a `with_` setter, and
+/// [`validate`](Self::validate) checks that the values are consistent.
+///
+/// # Examples
 ///
 /// ```
-/// use smalti_consensus::Config;
+/// # mod smalti { pub mod groups { pub use smalti_consensus::Config as ConsensusConfig; } }
+/// use std::time::Duration;
 ///
-/// let config = Config::default().with_max_voters(3);
+/// use smalti::groups::ConsensusConfig;
+///
+/// // Faster failover for a low-latency network.
+/// let config = ConsensusConfig::default()
+///     .with_heartbeat_interval(Duration::from_millis(100))
+///     .with_heartbeat_jitter(Duration::from_millis(25))
+///     .with_election_timeout(Duration::from_millis(500))
+///     .with_max_voters(3);
 /// assert!(config.validate().is_ok());
-/// let config = config.with_max_voters(0);
-/// assert!(config.validate().is_err());
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct Config {
-    /// Time between two heartbeats of the leader. Default: 500 ms.
+    /// The interval between the leader's heartbeats. Default: 500 ms.
     #[serde(with = "humantime_serde")]
     pub heartbeat_interval: Duration,
-    /// Each interval is longer by a random part of this. Default: 150 ms.
+    /// The maximum random delay that is added to each heartbeat interval. Default: 150 ms.
     #[serde(with = "humantime_serde")]
     pub heartbeat_jitter: Duration,
-    /// A voter that was silent for so many heartbeat intervals, and for two election timeouts at least, may
-    /// be demoted. Default: 10.
+    /// The number of heartbeat intervals after which an unresponsive voter may be demoted. The
+    /// leader always waits for at least two election timeouts. Default: 10.
     pub max_missed_heartbeats: u32,
-    /// The shortest time without a sign of a leader after which a voter stands for election. Default: 2 s.
+    /// The minimum time without a message from the leader before a voter starts an election. It
+    /// must be at least twice the sum of the heartbeat interval and its jitter. Default: 2 s.
     #[serde(with = "humantime_serde")]
     pub election_timeout: Duration,
-    /// The timeout is longer by a random part of this. Default: 500 ms.
+    /// The maximum random delay that is added to the election timeout. Default: 500 ms.
     #[serde(with = "humantime_serde")]
     pub election_timeout_jitter: Duration,
-    /// Time after which what was sent to the leader and not answered is sent again. Default: 2 s.
+    /// The time after which an unanswered request to the leader is retried. Default: 2 s.
     #[serde(with = "humantime_serde")]
     pub forward_timeout: Duration,
-    /// Time after which a strong read that no majority has confirmed fails. Default: 2 s.
+    /// The time after which a strong read fails if no quorum has confirmed it. Default: 2 s.
     #[serde(with = "humantime_serde")]
     pub query_timeout: Duration,
-    /// The most entries that are asked of one member at a time while this one catches up; an answer of 256 KiB may
-    /// bring fewer. Values above 65,536 are treated as 65,536. Default: 2,000.
+    /// The maximum number of entries per request during catch-up. A response ends at about 256 KiB,
+    /// so it may contain fewer. Values above 65,536 are treated as 65,536. Default: 2,000.
     pub fetch_batch_size: u32,
-    /// Entries that were asked for and have not come after so long are asked of another member, if there is one.
-    /// Default: 5 s.
+    /// The timeout of a request for entries during catch-up. The request is then retried, with
+    /// another member if possible. Default: 5 s.
     #[serde(with = "humantime_serde")]
     pub fetch_timeout: Duration,
-    /// The same for a part of a snapshot, or for what says of which parts it consists. Default: 15 s.
+    /// The timeout of a request for a snapshot manifest or chunk. The request is then retried, with
+    /// another member if possible. Default: 15 s.
     #[serde(with = "humantime_serde")]
     pub snapshot_request_timeout: Duration,
-    /// A snapshot that a newer one has replaced, and the log above it, are kept for who fetches it until nothing of it
-    /// was asked for during this time. A member that takes longer to restore it is waited for four times as long the next time.
-    /// Default: 10 s.
+    /// The time for which a snapshot and the log after it are retained for a member that is
+    /// fetching them, measured from that member's last request. If the member needs longer to
+    /// restore the snapshot, its next attempt gets four times as long. Default: 10 s.
     #[serde(with = "humantime_serde")]
     pub snapshot_ttl: Duration,
-    /// The most voters that a group makes of its members. Default: 5.
+    /// The maximum number of voters, from 1 to 7. Additional members are learners. Default: 5.
     pub max_voters: u32,
     /// The storage class, which the group builder derives from its storage.
     #[doc(hidden)]
     #[serde(skip)]
     pub storage: StorageClass,
-    /// A snapshot is taken each time so many entries have been committed. Default: 16,384.
+    /// The number of committed entries between snapshots. Default: 16,384.
     pub snapshot_interval: u64,
-    /// A snapshot is also taken when entries of about so many bytes have been committed since the last one, and
-    /// no more than that is kept below it. Default: 64 MiB.
+    /// The approximate number of committed bytes that triggers a snapshot before
+    /// `snapshot_interval` is reached. It also limits the size of the log that is retained below a
+    /// snapshot. Default: 64 MiB.
     pub snapshot_bytes: u64,
-    /// So many entries below the snapshot are kept, so that small gaps need none. Default: 16,384.
+    /// The number of entries that are retained below a snapshot, so that a slightly lagging member
+    /// can catch up from the log. Default: 16,384.
     pub log_window: u64,
-    /// Sessions that a group keeps; opening one more ends the one unused for longest. Default: 4,096.
+    /// The maximum number of client sessions. Opening another one evicts the least recently used
+    /// session. Default: 4,096.
     pub sessions_max: u32,
-    /// Bytes of outputs kept for one session; above, the oldest go, and before that where all sessions together
-    /// keep more than 64 MiB. Default: 1 MiB.
+    /// The maximum size in bytes of the command outputs that are retained per session. The oldest
+    /// outputs are evicted first. A lower limit applies while all sessions together retain more
+    /// than 64 MiB. Default: 1 MiB.
     pub session_bytes_max: u32,
-    /// A group that has lost its quorum, because too many of its voters are silent, goes on without them after so long, at
-    /// the price of what only they have, and of a fork where they live. `None`: it waits for them, or for an operator.
-    /// Where it is proved that they are gone it goes on at once. Default: `None`.
+    /// The time after which a group that has lost its quorum forces a recovery without its
+    /// unreachable voters.
+    ///
+    /// A forced recovery loses the writes that only those voters have stored, and causes a split
+    /// brain if they are still running. With `None`, the group waits for the voters or for an
+    /// operator. If the voters are proved to have failed permanently, the group recovers
+    /// immediately regardless of this setting. Default: `None`.
     #[serde(with = "humantime_serde")]
     pub recover_after: Option<Duration>,
-    /// The rule that this member breaks.
+    /// The deliberate bug that is enabled on this member.
     #[cfg(feature = "testing")]
     #[serde(skip)]
     #[doc(hidden)]
@@ -164,7 +200,7 @@ impl Default for Config {
     }
 }
 
-/// A leader may be gone once its followers have missed so many heartbeats.
+/// The number of missed heartbeats after which followers may suspect the leader.
 const HEARTBEATS_MISSED: u32 = 4;
 
 impl Config {
@@ -211,8 +247,8 @@ impl Config {
         self.fetch_batch_size.min(FETCH_BATCH_MAX).into()
     }
 
-    /// So long followers of a member with this configuration wait for its heartbeats at least: for four of them, and for two of the
-    /// longest intervals.
+    /// Returns the minimum time that followers must wait for this member's heartbeats. It covers
+    /// four heartbeat intervals, and two intervals with maximum jitter.
     pub(crate) fn patience(&self) -> Duration {
         let longest = self
             .heartbeat_interval
@@ -221,10 +257,29 @@ impl Config {
         four.max(longest.saturating_mul(2))
     }
 
-    /// Checks that the values make sense together.
+    /// Checks that the settings are in range and consistent.
     ///
     /// # Errors
-    /// The first rule that is broken.
+    ///
+    /// Returns the first violation that is found:
+    ///
+    /// - [`ConfigError::Zero`] if a timeout, an interval or a required count is zero.
+    /// - [`ConfigError::TooLong`] if a duration other than `recover_after` exceeds one year.
+    /// - [`ConfigError::ElectionTimeoutTooShort`] if the election timeout is less than twice the
+    ///   sum of the heartbeat interval and its jitter.
+    /// - [`ConfigError::Voters`] if `max_voters` is not between 1 and 7.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # mod smalti { pub mod groups {
+    /// #     pub use smalti_consensus::{Config as ConsensusConfig, ConfigError};
+    /// # } }
+    /// use smalti::groups::{ConfigError, ConsensusConfig};
+    ///
+    /// let config = ConsensusConfig::default().with_max_voters(0);
+    /// assert_eq!(config.validate(), Err(ConfigError::Voters(0)));
+    /// ```
     pub fn validate(&self) -> Result<(), ConfigError> {
         let zero = [
             ("heartbeat_interval", self.heartbeat_interval),
@@ -277,33 +332,35 @@ impl Config {
     }
 }
 
-/// A configuration that cannot work.
+/// The error returned for invalid consensus settings.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
-    /// A value that must be above zero.
-    #[error("{what} is zero; give a value above it")]
+    /// A setting that must be positive is zero.
+    #[error("{what} must be greater than zero")]
     Zero {
-        /// Which.
+        /// The name of the setting.
         what: &'static str,
     },
-    /// A time that nobody waits for.
-    #[error("{what} is more than a year; give a value below that")]
+    /// A configured duration is longer than one year.
+    #[error("{what} exceeds the maximum of one year")]
     TooLong {
-        /// Which.
+        /// The name of the setting.
         what: &'static str,
     },
-    /// Elections would begin between two heartbeats.
+    /// The election timeout is so short that elections could start between two heartbeats.
     #[error(
-        "the election timeout of {election_timeout:?} is below twice the longest heartbeat interval, {heartbeat:?}: raise it, or lower heartbeat_interval and heartbeat_jitter"
+        "election_timeout ({election_timeout:?}) must be at least twice the longest heartbeat \
+         interval ({heartbeat:?}); increase it, or reduce heartbeat_interval and \
+         heartbeat_jitter"
     )]
     ElectionTimeoutTooShort {
         /// The election timeout.
         election_timeout: Duration,
-        /// The longest interval between two heartbeats.
+        /// The heartbeat interval plus its maximum jitter.
         heartbeat: Duration,
     },
-    /// Too few or too many voters.
+    /// `max_voters` has this value, which is not between 1 and 7.
     #[error("max_voters is {0}; it must be from 1 to {VOTERS_MAX}")]
     Voters(u32),
 }

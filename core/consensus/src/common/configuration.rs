@@ -152,16 +152,16 @@ impl Configuration {
             && change.demoted.is_subset(&change.outgoing)
     }
 
-    /// How often `peer` has been demoted, as far as that is remembered.
+    /// Returns the recorded number of demotions of `peer`.
     pub(crate) fn demotions_of(&self, peer: &PeerId) -> u32 {
         self.demotions.get(peer).copied().unwrap_or_default()
     }
 
-    /// Counts a demotion of `peer`.
+    /// Records a demotion of `peer`.
     pub(crate) fn note_demotion(&mut self, peer: PeerId) {
         let demotions = self.demotions.entry(peer).or_default();
         *demotions = demotions.saturating_add(1);
-        // Peers that come back under another key each time would fill the log with their names.
+        // Without a limit, peers that restart with a new key each time would bloat the log.
         if self.demotions.len() > DEMOTIONS_MAX {
             let others = self.demotions.iter().filter(|(other, _)| **other != peer);
             let least = others.min_by_key(|(other, count)| (**count, **other));
@@ -272,7 +272,7 @@ mod tests {
         assert_eq!(
             demotions.get(&peer(199)),
             Some(&1),
-            "the last one is not forgotten at once"
+            "the latest demotion is retained"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Decides what happens when two generations of one group meet.
+//! Resolves conflicts between two generations of one group.
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -122,7 +122,7 @@ impl Summary {
         (self.epoch, self.is_established, age, self.generation)
     }
 
-    /// Returns what this generation must do if it meets `other`.
+    /// Returns the action that this generation must take if it meets `other`.
     pub(crate) fn verdict(&self, other: &Self, config: &Config) -> Verdict {
         if self.generation == other.generation {
             return Verdict::Stay;
@@ -185,7 +185,7 @@ pub enum Phase {
     Open,
     /// Its members switch to another generation. The seal is lifted if none accepts them.
     Sealed(Seal),
-    /// The generation keeps its state, and rejects commands until an operator decides.
+    /// The generation retains its state, and rejects commands until an operator decides.
     Conflicted(Winner),
 }
 

@@ -1,4 +1,4 @@
-//! What the log holds.
+//! Log entries and their payloads.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -9,19 +9,19 @@ use super::name::NodeName;
 use super::rules::Rules;
 use super::types::{Generation, Genesis, Index, Member, Position, Run, Sequence, Term};
 
-/// One entry of the log. Cheap to clone: commands are shared.
+/// A log entry. Cloning is cheap, because the command bytes are shared.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// The term of the leader that appended it.
     pub term: Term,
-    /// Its place in the log.
+    /// The entry's index in the log.
     pub index: Index,
-    /// What it says.
+    /// The entry's contents.
     pub payload: Payload,
 }
 
 impl Entry {
-    /// Term and index.
+    /// Returns the entry's term and index.
     #[must_use]
     pub const fn position(&self) -> Position {
         Position {
@@ -30,7 +30,7 @@ impl Entry {
         }
     }
 
-    /// About as many bytes as it takes in memory and on the wire; for limits, not for accounts.
+    /// Returns the approximate size in memory and on the wire, for enforcing limits.
     #[must_use]
     pub fn size(&self) -> usize {
         const FIXED: usize = 64;
@@ -53,24 +53,24 @@ impl Entry {
     }
 }
 
-/// What an entry says.
+/// The contents of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Payload {
     /// The genesis entry, which is always entry 1.
     Genesis(Box<Genesis>),
     /// The bootstrap quorum has confirmed the generation, which accepts commands from now on.
     Confirmed,
-    /// Nothing: the first entry of a leader, so that it may count entries of earlier terms as committed
-    /// (Ongaro and Ousterhout 2014, section 5.4.2).
+    /// The no-op entry with which a leader starts its term, so that it can commit the entries of
+    /// earlier terms (Ongaro and Ousterhout 2014, section 5.4.2).
     Blank,
-    /// The voters from here on.
+    /// Changes the voters, starting at this entry.
     Configuration(Configuration),
-    /// Opens a session for this run, unless it has one; the entry's index is the session's id. Earlier
-    /// sessions of the same peer end.
+    /// Opens a session for this run, unless it already has one. The entry's index becomes the
+    /// session id. Earlier sessions of the same peer are closed.
     Open(Owner),
     /// Commands of one session.
     Commands(Batch),
-    /// All members take a snapshot here.
+    /// Makes all members take a snapshot at this entry.
     SnapshotPoint,
     /// Makes the generation yield to another one. It has no effect unless the generation loses the
     /// conflict, according to the entries before this one.
@@ -94,50 +94,53 @@ pub enum Payload {
     Established,
     /// Records that two members have held this name at the same time.
     SharedName(NodeName),
-    /// The rules from the next entry on.
+    /// Changes the rules, starting at the next entry.
     Rules(Rules),
 }
 
-/// A session by the index of the entry that opened it.
+/// The id of a session, which is the index of the entry that opened it.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[serde(transparent)]
 pub struct SessionId(pub Index);
 
-/// Whose session it is: one run of a member. A durable member keeps its incarnation when it starts again, but
-/// knows nothing of the commands that its earlier run still has on their way.
+/// The owner of a session, which is one run of a member.
+///
+/// A durable member retains its incarnation across a restart, but knows nothing of the commands of
+/// its previous run that are still in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Owner {
     /// The member.
     pub member: Member,
-    /// Its run.
+    /// The member's run.
     pub run: Run,
 }
 
-/// Commands of one session that follow each other.
+/// Consecutive commands of one session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Batch {
     /// The session.
     pub session: SessionId,
     /// The sequence number of the first command.
     pub first: Sequence,
-    /// The client has the outputs of all commands up to this one: they need not be kept.
+    /// The last command whose output the client has received. Outputs up to this sequence number
+    /// can be discarded.
     pub acked_through: Sequence,
     /// The commands.
     pub commands: Commands,
 }
 
 impl Batch {
-    /// Whether it holds commands, and could be of an honest session. To be asked of all that comes from
-    /// elsewhere, before it is used.
+    /// Returns whether the batch is non-empty and well formed. Every batch from another member must
+    /// pass this check before it is used.
     #[must_use]
     pub fn is_sound(&self) -> bool {
         let numbers = Sequence(1)..=SEQUENCE_MAX;
         numbers.contains(&self.first) && !self.commands.is_empty() && self.commands.is_well_formed()
     }
 
-    /// The sequence number of the last command.
+    /// Returns the sequence number of the last command.
     #[must_use]
     pub const fn last(&self) -> Sequence {
         Sequence(
@@ -149,9 +152,10 @@ impl Batch {
     }
 }
 
-/// Encoded commands, one after the other in one shared buffer: each its length plus one as a `u32`, little
-/// end first, and its bytes. A length of zero stands for a command that was given up before it was
-/// applied: nothing is applied in its place.
+/// Encoded commands, stored consecutively in one shared buffer.
+///
+/// Each command is prefixed with its length plus one, as a little-endian `u32`. A prefix of zero
+/// marks a cancelled command, which uses a sequence number but is not applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Commands {
     count: u32,
@@ -159,36 +163,36 @@ pub struct Commands {
     bytes: Bytes,
 }
 
-/// Bytes that precede each command.
+/// The size of the length prefix in bytes.
 const PREFIX: usize = 4;
 
 impl Commands {
-    /// How many there are.
+    /// Returns the number of commands.
     #[must_use]
     pub const fn count(&self) -> u32 {
         self.count
     }
 
-    /// Whether there is none.
+    /// Returns whether there are no commands.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// What all of them have in common, for the state machine.
+    /// Returns the label that tells the state machine how to interpret the commands.
     #[must_use]
     pub const fn label(&self) -> u64 {
         self.label
     }
 
-    /// The bytes of all of them, lengths included.
+    /// Returns the encoded size in bytes, including the length prefixes.
     #[must_use]
     pub fn len_bytes(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Whether the bytes are what a [`CommandsBuilder`] writes. To be asked of all that comes from
-    /// elsewhere, before it is used.
+    /// Returns whether a [`CommandsBuilder`] could have written these bytes. All commands from
+    /// another member must pass this check before they are used.
     #[must_use]
     pub fn is_well_formed(&self) -> bool {
         let mut rest = &self.bytes[..];
@@ -205,8 +209,8 @@ impl Commands {
         rest.is_empty()
     }
 
-    /// The commands in order; `None` for one that was given up. Ends early where the bytes are not
-    /// [well formed](Self::is_well_formed).
+    /// Iterates over the commands in order, yielding `None` for a cancelled command. Ends early if
+    /// the bytes are not [well formed](Self::is_well_formed).
     #[must_use]
     pub fn iter(&self) -> CommandsIter<'_> {
         CommandsIter {
@@ -215,7 +219,8 @@ impl Commands {
         }
     }
 
-    /// The first commands, and the others: so many at most, none of which begins behind so many bytes.
+    /// Splits the commands in two. The first part has at most `count` commands, each of which
+    /// starts within the first `bytes` bytes.
     pub(crate) fn split(self, count: u32, bytes: usize) -> (Self, Self) {
         if self.count <= count && self.bytes.len() <= bytes {
             return (self, Self::default());
@@ -242,7 +247,7 @@ impl Commands {
         (first, others)
     }
 
-    /// All commands of `parts`, which have one label, in order. Copied, unless there is one part.
+    /// Concatenates `parts`, which must share one label. Copies unless there is only one part.
     pub(crate) fn concat(parts: &mut Vec<Self>) -> Self {
         if parts.len() == 1 {
             return parts.pop().unwrap_or_default();
@@ -263,7 +268,7 @@ impl Commands {
     }
 }
 
-/// The commands of [`Commands`], one by one.
+/// An iterator over [`Commands`].
 #[derive(Clone, Debug, Default)]
 pub struct CommandsIter<'a> {
     count: u32,
@@ -301,7 +306,7 @@ pub struct CommandsBuilder {
 }
 
 impl CommandsBuilder {
-    /// Tells the state machine something that all of the commands have in common. Default: zero.
+    /// Creates a builder whose commands have this [label](Commands::label). The default is zero.
     #[must_use]
     pub fn with_label(label: u64) -> Self {
         Self {
@@ -310,13 +315,13 @@ impl CommandsBuilder {
         }
     }
 
-    /// What all of the commands have in common.
+    /// Returns the label of the commands.
     #[must_use]
     pub const fn label(&self) -> u64 {
         self.label
     }
 
-    /// Adds a command of at most [`COMMAND_LEN_MAX`] bytes; the caller has checked its length.
+    /// Adds a command. The caller must ensure that it has at most [`COMMAND_LEN_MAX`] bytes.
     pub fn push(&mut self, command: &[u8]) {
         debug_assert!(
             command.len() <= COMMAND_LEN_MAX,
@@ -327,11 +332,12 @@ impl CommandsBuilder {
         self.count += 1;
     }
 
-    /// Adds the command that `write` appends to the buffer, and gives its length; where that is above
-    /// [`COMMAND_LEN_MAX`] it is not added.
+    /// Adds the command that `write` appends to the buffer, and returns its length. The command is
+    /// not added if its length exceeds [`COMMAND_LEN_MAX`].
     ///
     /// # Errors
-    /// As `write` does. Nothing is added.
+    ///
+    /// Returns the error of `write`. Nothing is added in that case.
     pub fn push_with<E>(
         &mut self,
         write: impl FnOnce(&mut BytesMut) -> Result<(), E>,
@@ -350,25 +356,25 @@ impl CommandsBuilder {
         written.map(|()| len)
     }
 
-    /// Adds a place at which nothing is applied.
+    /// Adds a placeholder for a cancelled command.
     pub fn push_given_up(&mut self) {
         self.bytes.put_u32_le(0);
         self.count += 1;
     }
 
-    /// How many there are.
+    /// Returns the number of commands.
     #[must_use]
     pub const fn count(&self) -> u32 {
         self.count
     }
 
-    /// The bytes of all of them, lengths included.
+    /// Returns the encoded size in bytes, including the length prefixes.
     #[must_use]
     pub fn len_bytes(&self) -> usize {
         self.bytes.len()
     }
 
-    /// The commands collected so far; the builder is empty again, and keeps its label.
+    /// Returns the collected commands and empties the builder, which retains its label.
     #[must_use]
     pub fn take(&mut self) -> Commands {
         Commands {
@@ -379,8 +385,9 @@ impl CommandsBuilder {
     }
 }
 
-/// No session comes so far: numbers that are counted up from one below never overflow.
+/// The maximum valid sequence number. No session reaches it, and counting up from it cannot
+/// overflow.
 pub(crate) const SEQUENCE_MAX: Sequence = Sequence(u64::MAX / 2);
 
-/// The longest command, in bytes.
+/// The maximum size of a command in bytes.
 pub const COMMAND_LEN_MAX: usize = 8 << 20;

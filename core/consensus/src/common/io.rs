@@ -1,4 +1,4 @@
-//! What happens to the machine, and what it wants done.
+//! The inputs and outputs of a group's state machine.
 
 use bytes::Bytes;
 use smalti_base::id::PeerId;
@@ -15,26 +15,28 @@ use super::rules::Difference;
 use super::store::{StorageError, Write};
 use super::types::{Generation, Index, Member, Position, Sequence, Term, Version};
 
-/// What happens to the machine.
+/// An input to a group's state machine.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// There is a bond with the peer: messages can be sent to it.
+    /// A bond with the peer was established, so messages can be sent to it.
     Bonded(PeerId),
-    /// There is a bond with a peer that has not proved that it may write, in a group where that has to be proved. It is
-    /// served, but never a voter, and nothing that it says of the group counts.
+    /// A bond was established with a peer that has not proved write access, in a group that
+    /// requires such a proof. The peer replicates the log but never votes, and its claims about the
+    /// group are ignored.
     BondedReader(PeerId),
-    /// There is none any more.
+    /// The bond with the peer has ended.
     Unbonded(PeerId),
-    /// The node of a bonded peer is heard, and from now on it is said when it no longer is: [at once](Self::Silent), or by the end of the bond.
-    /// Where that is so of all members, a group in which nothing happens needs hardly any heartbeats.
+    /// The failure detector reports a bonded peer as reachable. A later failure will be reported,
+    /// either [explicitly](Self::Silent) or by the end of the bond. An idle group can quiesce if
+    /// this holds for all members.
     Heard(PeerId),
-    /// The node of a bonded peer is not heard any more: it may be gone.
+    /// The failure detector reports a bonded peer as unreachable. The peer may have failed.
     Silent(PeerId),
     /// A message from a bonded peer.
     Message(PeerId, Envelope),
     /// All writes up to this one are durable.
     Persisted(WriteId),
-    /// A write failed; what the disk holds of it is unknown.
+    /// A write has failed, and the state of the disk is unknown.
     PersistFailed(StorageError),
     /// Creates a generation. Ignored unless the node is a [candidate](Claim::Candidate).
     Create(Creation),
@@ -44,25 +46,26 @@ pub enum Input {
     Deleted(Vec<Generation>),
     /// This node has deleted the group. The member stops and deletes its state.
     Delete,
-    /// A command of this node's, to be applied exactly once.
+    /// Submits a command, which is applied exactly once.
     Execute(CallId, Bytes),
-    /// Commands of this node's, each to be applied exactly once. The calls are numbered from this one on; no command
-    /// is longer than [`COMMAND_LEN_MAX`](crate::COMMAND_LEN_MAX), and each is a command: none stands in the place of
-    /// one that was given up.
+    /// Submits several commands, each of which is applied exactly once. Their calls are numbered
+    /// consecutively from this id. No command may exceed
+    /// [`COMMAND_LEN_MAX`](crate::COMMAND_LEN_MAX) or be a cancellation placeholder.
     ExecuteMany(CallId, Commands),
     /// Like [`ExecuteMany`](Self::ExecuteMany), but the commands are appended only by this member,
     /// and only while it leads this term. Otherwise they end with [`Rejection::NotLeader`].
     ExecuteInTerm(Term, CallId, Commands),
-    /// The caller of a command waits no longer; if it was not applied yet, it is not to be.
+    /// Cancels a command, unless it has already been applied.
     GiveUp(CallId),
-    /// A linearizable read.
+    /// Starts a linearizable read.
     Read(ReadId),
     /// Transfers leadership to this voter, or to the most preferred one. The result is reported by
     /// [`Event::TransferEnded`]. Ignored until the result of the previous request is reported.
     TransferLeadership(Option<PeerId>),
-    /// Changes this member's leadership preference. Ignored at a member that may only read.
+    /// Changes this member's leadership preference. Ignored by a read-only member.
     SetPreference(LeadershipPreference),
-    /// An operator says that a voter is gone for good: the leader is to remove it. Ignored where the leader hears it.
+    /// An operator requests the removal of a permanently failed voter. Ignored if the leader can
+    /// reach that voter.
     Remove(PeerId),
     /// Leaves the group permanently, once the other members can continue without this one. The
     /// request is [refused](Event::LeaveRefused) if no other member can take over the data.
@@ -72,24 +75,26 @@ pub enum Input {
     /// The member stops gracefully, at this deadline at the latest. A durable member transfers its
     /// leadership, and its vote if a learner can take it. An in-memory member leaves the group.
     ShutDownBy(Instant),
-    /// The node waits until it [may be stopped](crate::Status::may_stop).
+    /// Requests [permission to stop](crate::Status::may_stop) from the leader.
     AskToStop,
-    /// The node ends now, and is never the same member again: the last input.
+    /// The node is exiting and will never return as the same member. This is the last input.
     Depart,
-    /// An operator wants a group that [has lost its quorum](Event::Stalled) to go on from what is left, without proof that the
-    /// others are gone. Ignored where it goes on by itself, and at a member that may only read.
+    /// An operator forces the recovery of a group that [has lost its quorum](Event::Stalled),
+    /// without proof that the missing voters have failed. Ignored if the group is available or
+    /// recovers automatically, and by a read-only member.
     Recover,
     /// An operator keeps this generation of a [conflict](crate::Status::conflict) and discards the
     /// other. Ignored at a reader, and if the generation to keep has no reachable leader.
     Resolve(Generation),
 }
 
-/// What the machine wants done.
+/// An action that the driver must perform for a group's state machine.
 #[derive(Clone, Debug)]
 pub enum Output {
-    /// Send to a bonded peer. May be lost; nothing rests on its arrival.
+    /// Send a message to a bonded peer. Safety does not depend on its delivery.
     Send(PeerId, Envelope),
-    /// Write, and say when it is durable. Writes are numbered without gaps; carried out in order.
+    /// Persist a write, and report when it is durable. Writes are numbered consecutively and must
+    /// be performed in order.
     Persist(WriteId, Box<Write>),
     /// The node's claim has changed. The initial claim is [`Claim::None`].
     Claim(Claim),
@@ -97,22 +102,25 @@ pub enum Output {
     /// before any later [write](Self::Persist) starts. If it fails, report
     /// [`Input::PersistFailed`].
     Backup(Box<Replaced>),
-    /// Tell whoever is interested.
+    /// Publish an event to subscribers.
     Event(Event),
-    /// Calls have ended, from this one on: as many as the outcome [tells of](Outcome::count).
+    /// Consecutive calls have completed, starting with this one. [`Outcome::count`] returns their
+    /// number.
     Ended(CallId, Outcome),
-    /// The state now shows all that the read must see: read it before the next input.
+    /// The state includes all writes that the read must observe. Perform the read before the next
+    /// input.
     ReadReady(ReadId, Version),
-    /// The read cannot be answered.
+    /// The read has failed.
     ReadFailed(ReadId, ReadError),
-    /// A peer that may only read has said what only writers say. None that keeps to the protocol does: end the bond.
+    /// A read-only peer has sent a message that only writers may send. End the bond, because this
+    /// is a protocol violation.
     Overstepped(PeerId),
-    /// The machine does nothing any more.
+    /// The state machine has stopped permanently.
     Stopped(StopReason),
 }
 
 impl Output {
-    /// The calls that have ended, if that is what it says, and how each of them has.
+    /// Returns each call that this output completes, together with its outcome.
     pub fn completions(&self) -> impl Iterator<Item = (CallId, Outcome)> {
         let ended = match self {
             Self::Ended(first, outcome) => Some((first.0, outcome)),
@@ -125,48 +133,48 @@ impl Output {
     }
 }
 
-/// Numbers the writes of one machine, from 1.
+/// The sequence number of a write within one state machine, starting at 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WriteId(pub u64);
 
-/// Names a call of `Execute`; chosen by the caller, never used twice.
+/// The id of an `Execute` call. The caller chooses it and never reuses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallId(pub u64);
 
-/// Names a read; chosen by the caller, never used twice.
+/// The id of a read. The caller chooses it and never reuses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReadId(pub u64);
 
-/// The outcome of commands, from the log to the caller: of one, or of several that were made together.
+/// The outcome of one command, or of several commands that were submitted together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// All of them were applied, once, in one entry, with these outputs.
+    /// The commands were applied exactly once, in one entry, and produced these outputs.
     Applied(Version, Outputs),
-    /// It was applied once, but what the state machine gave is no longer kept.
+    /// The command was applied exactly once, but its output has been evicted.
     OutputLost {
         /// The session.
         session: SessionId,
-        /// Its place there.
+        /// The command's sequence number in the session.
         sequence: Sequence,
     },
-    /// It was given up before it was applied, and never will be.
+    /// The command was cancelled and will never be applied.
     GivenUp,
-    /// It was refused before anything was done for it.
+    /// The command was rejected and had no effect.
     Rejected(Rejection),
-    /// It may have been applied or not: the session ended, or the node stopped.
+    /// The command may or may not have been applied, because the session ended or the node stopped.
     Unknown,
-    /// The generation was discarded for another: whatever became of the command there, it is not part of what
-    /// goes on.
+    /// The generation was discarded in favor of another one. Even if the command was applied, it is
+    /// not part of the surviving state.
     Discarded {
-        /// The one that has ended.
+        /// The discarded generation.
         generation: Generation,
-        /// The one that goes on.
+        /// The surviving generation.
         into: Generation,
     },
 }
 
 impl Outcome {
-    /// How many commands it tells of.
+    /// Returns the number of commands that this outcome covers.
     #[must_use]
     pub fn count(&self) -> usize {
         match self {
@@ -175,7 +183,7 @@ impl Outcome {
         }
     }
 
-    /// The same for each of them by itself.
+    /// Splits this outcome into one outcome per command.
     pub fn each(&self) -> impl Iterator<Item = Self> {
         (0..self.count()).map(move |place| match self {
             Self::Applied(version, outputs) => {
@@ -186,25 +194,25 @@ impl Outcome {
     }
 }
 
-/// Why a command was refused.
+/// The reason why a command was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
-    /// It is too long.
-    #[error("the command has {len} bytes; the limit is {limit}: split it")]
+    /// The command exceeds the size limit.
+    #[error("command of {len} bytes exceeds the maximum of {limit}; split it")]
     TooLong {
-        /// Its length.
+        /// The command's size in bytes.
         len: usize,
-        /// The longest allowed.
+        /// The maximum size in bytes.
         limit: usize,
     },
-    /// Too much waits already.
-    #[error("{waiting} commands wait for the group already; wait for some of them to end")]
+    /// Too many commands are pending.
+    #[error("{waiting} commands are already pending; retry after some have completed")]
     Busy {
-        /// How many wait.
+        /// The number of pending commands.
         waiting: usize,
     },
-    /// This member may only read.
-    #[error("this node may only read: the group's write key is needed to write")]
+    /// This member is read-only.
+    #[error("this node is read-only; writing requires the group's write key")]
     ReadOnly,
     /// The command is bound to a term that this member does not lead, or no longer leads.
     #[error("this node is not the leader of the command's term")]
@@ -212,45 +220,45 @@ pub enum Rejection {
     /// The member's generation is sealed until an operator resolves a conflict.
     #[error("{0}")]
     Conflict(Conflict),
-    /// The machine has stopped.
+    /// The group has stopped on this node.
     #[error("the group has stopped on this node")]
     Stopped,
 }
 
-/// Why a read was not answered.
+/// The reason why a read has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// Too many wait already.
-    #[error("too many reads wait for the group already; wait for some of them to end")]
+    /// Too many reads are pending.
+    #[error("too many reads are pending; retry after some have completed")]
     Busy,
-    /// The generation that it was asked of was discarded for another.
+    /// The generation was discarded in favor of another one while the read was pending.
     #[error("the group has switched to another generation; retry the read")]
     Discarded,
     /// The member's generation is sealed until an operator resolves a conflict.
     #[error("{0}")]
     Conflict(Conflict),
-    /// No majority confirmed in time that the leader still leads.
-    #[error("no majority of the group's voters answered in time; try again")]
+    /// No quorum confirmed the leader in time.
+    #[error("timed out waiting for a quorum to confirm the read; retry it")]
     TimedOut,
-    /// The machine has stopped.
+    /// The group has stopped on this node.
     #[error("the group has stopped on this node")]
     Stopped,
 }
 
-/// Why a machine does nothing any more.
+/// The reason why a group's state machine has stopped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StopReason {
     /// The disk failed.
     Storage(StorageError),
-    /// It left the group.
+    /// The member has left the group.
     Left,
     /// The group was deleted.
     Deleted,
     /// The member has shut down without leaving the group.
     ShutDown,
-    /// A snapshot cannot be read by this state machine.
+    /// The application's state machine cannot restore a snapshot.
     Snapshot(String),
-    /// An option of this node is not that of the group.
+    /// An option of this node is incompatible with the group.
     Differs(Difference),
     /// The local state differs from that of a majority of the voters at this log index.
     Diverged(Index),
@@ -303,35 +311,39 @@ pub enum TransferError {
     Stopped,
 }
 
-/// What others may want to know.
+/// A state change that subscribers can observe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// The node belongs to a generation now.
+    /// The node has joined a generation.
     Joined(Generation),
     /// The node has left a generation that was deleted, or that has lost its quorum before the node
     /// received any entry.
     LeftGeneration(Generation),
-    /// It follows this leader now; `None` while it knows of none.
+    /// The leader has changed. It is `None` while no leader is known.
     Leader(Term, Option<Member>),
-    /// The log is committed up to here, and applied.
+    /// The log is committed and applied up to this index.
     Committed(Index),
-    /// A snapshot was installed: the state has moved here without applying what lies between.
+    /// A snapshot was installed, which advanced the state to this index without applying the
+    /// entries in between.
     Restored(Index),
-    /// It votes now, or no longer.
+    /// The member has become a voter (`true`) or a learner (`false`).
     Voting(bool),
     /// A requested leadership transfer has elected this peer, or has failed.
     TransferEnded(Result<PeerId, TransferError>),
     /// A request to leave has failed. The member keeps running.
     LeaveRefused(LeaveRefusal),
-    /// The generation that it belonged to was discarded for another, to which it belongs now. Its state machine
-    /// is as it was before any command. Calls and reads that were open end as discarded. A member that may only read also
-    /// gives one up that has not ended, as far as is known, where all those that may write are elsewhere.
+    /// The member has discarded its generation and joined another one. Its application state is
+    /// reset to the initial state, and pending calls and reads end as discarded.
+    ///
+    /// A read-only member also discards a generation that is not known to have ended, if all
+    /// writers belong to another one.
     Discarded(Box<Discarded>),
-    /// The group has lost its quorum: so many voters are silent that nobody can be elected, and it is not proved that they
-    /// are gone. Told once; what is missing may change.
+    /// The group has lost its quorum. Too many voters are unreachable to elect a leader, and there
+    /// is no proof that they have failed permanently. Reported once, although the set of missing
+    /// voters may change.
     Stalled(Box<Stalled>),
-    /// The group goes on in another generation, from what was left of the one before. Calls that had been sent end as
-    /// unknown, and reads are asked again.
+    /// The group has recovered into a new generation from the surviving state of the previous one.
+    /// Calls that were already sent end as unknown, and reads are retried.
     Recovered(Box<Recovery>),
     /// A peer has incompatible options, so the two nodes ignore each other.
     Differs(PeerId, Difference),
@@ -340,35 +352,37 @@ pub enum Event {
     Diverged(PeerId, Index),
 }
 
-/// How a member's group has gone on after too many of its voters were gone.
+/// The result of a recovery after the loss of a quorum.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovery {
-    /// The generation that could not go on, and how far the member had applied its log.
+    /// The generation that lost its quorum, and the member's applied index in it.
     pub parent: Version,
-    /// The one that goes on.
+    /// The new generation.
     pub generation: Generation,
-    /// Where the log ended that it goes on from. What lay above, or in its place elsewhere, is lost.
+    /// The end of the recovered log. Later or conflicting entries in other logs are lost.
     pub at: Position,
-    /// It was proved that the one before could not go on; else an operator has said so, or `recover_after` has passed.
+    /// Whether it was proved that the parent cannot regain its quorum. If not, an operator forced
+    /// the recovery or `recover_after` elapsed.
     pub is_proved: bool,
-    /// The state that the member had, as chunks for [`StateMachine::restore`](crate::StateMachine::restore). `None` where
-    /// all that it knew to be committed is part of what goes on.
+    /// The member's previous state, as chunks for
+    /// [`StateMachine::restore`](crate::StateMachine::restore). It is `None` if the new generation
+    /// includes every entry that the member knew to be committed.
     pub state: Option<Vec<Bytes>>,
 }
 
-/// The state that a member has discarded, and how far it had come.
+/// The state that a member has discarded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Discarded {
-    /// The generation that has ended, and how far the member had applied its log.
+    /// The discarded generation, and the member's applied index in it.
     pub version: Version,
-    /// The generation that goes on.
+    /// The surviving generation.
     pub into: Generation,
-    /// Commands of clients that the state holds.
+    /// The number of client commands in the discarded state.
     pub commands: u64,
-    /// Commands of clients that were applied in that generation in all: more than the state holds where the
-    /// member was told of the end before it had applied everything.
+    /// The total number of client commands that the generation has applied. It exceeds `commands`
+    /// if the member learned of the end before it had applied all entries.
     pub total_commands: u64,
-    /// The state that was discarded, as chunks for [`StateMachine::restore`](crate::StateMachine::restore).
+    /// The state, as chunks for [`StateMachine::restore`](crate::StateMachine::restore).
     pub state: Vec<Bytes>,
 }
 

@@ -1,4 +1,4 @@
-//! What members say to each other.
+//! The messages that members exchange.
 
 use std::collections::BTreeSet;
 
@@ -17,40 +17,43 @@ use super::rules::Terms;
 use super::store::Manifest;
 use super::types::{Generation, Index, Member, Position, Run, Runs, Term};
 
-/// A message and between whom it goes: a peer's messages may still be on their way when it, or the
-/// addressee, has begun another incarnation, and the group another generation.
+/// A message together with its sender and addressee.
+///
+/// The envelope identifies stale messages. While a message is in flight, either peer may start a
+/// new incarnation and the group may start a new generation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Envelope {
     /// The incarnation of the sender. The peer itself is known from the bond.
     pub from: Incarnation,
-    /// The run of the sender. What an earlier one has sent is dropped.
+    /// The run of the sender. Messages from earlier runs are dropped.
     pub run: Run,
-    /// The incarnation of the addressee that the message is meant for. `None` only in a [`Message::Hello`] of a
-    /// sender that has heard nothing of the addressee yet.
+    /// The incarnation of the addressee. It is `None` only in a [`Message::Hello`] whose sender has
+    /// not heard from the addressee yet.
     pub to: Option<Incarnation>,
-    /// The generation that the sender belongs to; `None` for a candidate.
+    /// The generation of the sender, or `None` if it has not joined one.
     pub generation: Option<Generation>,
-    /// Set where a third member passes the message on, because the sender and the addressee are not connected.
+    /// Set if a third member relays the message, because the sender and the addressee are not
+    /// connected.
     pub relay: Option<Relay>,
-    /// What it says.
+    /// The message.
     pub message: Message,
 }
 
-/// The other end of a message that a third member passes on, as the two at each end of a connection tell each other.
+/// The remote endpoint of a relayed message, as specified on one hop.
 ///
-/// No message has two of them, so none is passed on twice.
+/// A message carries at most one of these, so it is relayed at most once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Relay {
-    /// It is for the leader that the receiver follows.
+    /// The message is for the leader that the receiver follows.
     ToLeader,
-    /// It is for this member.
+    /// The message is for this member.
     To(PeerId),
-    /// This member has sent it.
+    /// The message originates from this member.
     From(PeerId),
 }
 
 impl Envelope {
-    /// The member that has sent the message, which has come from `peer`.
+    /// Returns the original sender of a message that was received from `peer`.
     #[must_use]
     pub const fn sender(&self, peer: PeerId) -> PeerId {
         match self.relay {
@@ -74,184 +77,186 @@ impl Envelope {
     }
 }
 
-/// What is said. Unless noted, a message of another generation or for another incarnation is dropped.
+/// A message between members. Unless noted otherwise, a message from another generation or for
+/// another incarnation is dropped.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
-    /// Who the sender is. Sent when a bond is made, when something in it has changed, and again until
-    /// the addressee is known to have heard it. Processed whatever its generation.
+    /// Describes the sender. Sent when a bond is established and when the description changes, and
+    /// repeated until the addressee acknowledges it. Processed in any generation.
     Hello(Box<Hello>),
     /// The schema of a member's commands. Processed in any generation and incarnation.
     Schema(Box<CommandSchema>),
     /// A digest of the sender's state at a log index. Processed in any incarnation.
     Holds {
-        /// The entry.
+        /// The index of the last entry that the state includes.
         index: Index,
         /// The digest of the state.
         digest: Digest,
     },
-    /// Whether the addressee would vote for the sender, who changes nothing yet (Ongaro 2014, section
-    /// 9.6).
+    /// Requests a pre-vote, which changes neither member's term (Ongaro 2014, section 9.6).
     PreVote(VoteRequest),
-    /// Asks for a vote.
+    /// Requests a vote.
     RequestVote(VoteRequest),
-    /// The answer to either.
+    /// The response to a vote or pre-vote request.
     Vote(Vote),
-    /// Entries, or a heartbeat.
+    /// Raft's `AppendEntries` request, which also serves as the heartbeat.
     Append(Append),
-    /// The answer.
+    /// The response to an append.
     AppendReply(AppendReply),
-    /// The addressee is to stand for election at once (Ongaro 2014, section 3.10).
+    /// Instructs the addressee to start an election immediately (Ongaro 2014, section 3.10).
     TimeoutNow {
-        /// The leader's term; void in any other.
+        /// The leader's term. The message is ignored in any other term.
         term: Term,
     },
-    /// Commands of the sender's session, for the leader.
+    /// Forwards commands of the sender's session to the leader.
     Forward {
-        /// Batches in the order of their sequence.
+        /// The batches, in sequence order.
         batches: Vec<Batch>,
     },
-    /// The leader is to open a session for this run of the sender.
+    /// Requests that the leader open a session for the sender.
     OpenSession {
-        /// For which run of the sender: the one that it is in, as it is called among its sessions.
+        /// The sender's current run, as it is identified in the session table.
         run: Run,
     },
-    /// What came for a leader came to somebody else, or to a leader that is handing over.
+    /// The sender is not the leader, or is transferring its leadership.
     NotLeader {
-        /// The term that the sender has seen.
+        /// The sender's current term.
         term: Term,
-        /// The leader it knows of.
+        /// The leader that the sender knows.
         leader: Option<Member>,
     },
-    /// Asks the leader for an index that a read sent now must have seen.
+    /// Requests a read index from the leader.
     ReadIndex {
-        /// Given back in the reply.
+        /// The request id, which the reply echoes.
         id: u64,
     },
-    /// The index.
+    /// The response to a read index request.
     ReadIndexReply {
-        /// As asked.
+        /// The request id.
         id: u64,
-        /// All that was acknowledged before the request lies at or below.
+        /// An index that covers all writes that were acknowledged before the request.
         index: Index,
     },
-    /// Asks for committed entries.
+    /// Requests committed entries.
     Fetch {
-        /// The first.
+        /// The index of the first entry.
         first: Index,
-        /// The last.
+        /// The index of the last entry.
         last: Index,
     },
-    /// Committed entries, in order; fewer than asked for where they are too large or not committed.
+    /// Consecutive committed entries. There are fewer than requested if the rest would exceed the
+    /// size limit or is not committed.
     Fetched {
-        /// The first that was asked for.
+        /// The index of the first requested entry.
         first: Index,
-        /// What the source has of them, from the first on.
+        /// The entries that the source has, starting at `first`.
         entries: Vec<Entry>,
-        /// How far the source knows the log to be committed.
+        /// The source's commit index.
         commit: Index,
     },
-    /// The entries asked for are no longer there, or not yet.
+    /// The requested entries were compacted or are not committed yet.
     Gone {
-        /// The first that was asked for.
+        /// The index of the first requested entry.
         first: Index,
-        /// The lowest index that the source still has; above its last where it has no log.
+        /// The source's first retained index. It exceeds the last index if the log is empty.
         first_retained: Index,
-        /// How far the source knows the log to be committed.
+        /// The source's commit index.
         commit: Index,
     },
-    /// Asks for the manifest of the latest snapshot.
+    /// Requests the manifest of the latest snapshot.
     FetchManifest,
-    /// The manifest. `None`: there is no snapshot.
+    /// The manifest, or `None` if there is no snapshot.
     Manifest(Option<Box<Manifest>>),
-    /// Asks for one chunk of a snapshot.
+    /// Requests one chunk of a snapshot.
     FetchChunk {
-        /// Where the snapshot lies.
+        /// The position of the snapshot.
         position: Position,
-        /// Which chunk.
+        /// The number of the chunk.
         number: u32,
     },
-    /// The chunk. `None`: that snapshot is no longer there.
+    /// The response to a chunk request.
     Chunk {
-        /// As asked.
+        /// The position of the snapshot.
         position: Position,
-        /// As asked.
+        /// The number of the chunk.
         number: u32,
-        /// Its bytes.
+        /// The chunk, or `None` if the source does not have that snapshot.
         bytes: Option<Bytes>,
     },
-    /// Between two generations of the group that may become one. Processed whatever its generation.
+    /// A message between two generations that may merge. Processed in any generation.
     Merge(Merge),
-    /// Asks for the manifest of a snapshot, to go over to the addressee's generation with that. Processed whatever its
-    /// generation.
+    /// Requests the manifest of a snapshot with which the sender can switch to the addressee's
+    /// generation. Processed in any generation.
     FetchState {
         /// The summary of the sender's sealed generation, which must yield to the snapshot. If it
         /// is `None`, any snapshot is accepted.
         above: Option<Box<Summary>>,
     },
-    /// Of a generation that has no leader. Processed whatever its generation.
+    /// A recovery probe or its response. Processed in any generation.
     Recovery(Box<Inquiry>),
     /// The voters no longer have to change before the addressee carries out this intent. Sent by
     /// the leader, and repeated with each heartbeat.
     Cleared(Intent),
-    /// Whether the sender may be stopped now. For the leader.
+    /// Requests the leader's permission to stop.
     AskToStop,
-    /// It may, for 15 s.
+    /// Grants permission to stop, which is valid for 15 s.
     MayStop,
-    /// The sender's incarnation ends with this message: it votes and acknowledges nothing after it.
+    /// The leave message, which ends the sender's incarnation. The sender neither votes nor
+    /// acknowledges entries afterwards.
     Farewell,
-    /// Of what members have kept that may only read. Processed whatever its generation.
+    /// A message about the certified state of read-only members. Processed in any generation.
     Kept(Box<Kept>),
-    /// Nothing happens in the group, so the leader leaves out heartbeats from now on. Said only to nodes that are told when they do not hear
-    /// one another any more.
+    /// The group is idle, so the leader suspends its regular heartbeats. Sent only if the failure
+    /// detector monitors all members.
     Sleep {
-        /// The leader's term; void in any other.
+        /// The leader's term. The message is ignored in any other term.
         term: Term,
-        /// Its latest round: it is awake again once it says something of a later one.
+        /// The leader's latest round. A message from a later round ends the quiescence.
         round: u64,
-        /// So long the addressee waits for the next one at least.
+        /// The minimum time for which the addressee waits for the next heartbeat.
         patience: Duration,
     },
 }
 
-/// What is said of a generation that has no leader.
+/// A message that probes the surviving state of a generation without a leader.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[expect(clippy::large_enum_variant, reason = "a message boxes the inquiry")]
 pub enum Inquiry {
-    /// Asks what is left of it.
+    /// Requests the addressee's surviving state.
     Ask {
         /// The generation.
         of: Generation,
-        /// Given back in the answer.
+        /// The probe round, which the response echoes.
         round: u64,
-        /// Whether the addressee has this entry, which is known to be committed.
+        /// An entry that is known to be committed. The addressee reports whether it has it.
         floor: Position,
         /// Set if the group must recover without proof.
         forced: Option<Forced>,
-        /// What the addressee is to give its word on, if it is one of those that take part.
+        /// The promise that the addressee must make if it is a participant.
         promise: Option<RecoveryPromise>,
     },
-    /// The answer.
+    /// The response to a probe.
     Answer {
-        /// The generation that was asked about.
+        /// The probed generation.
         of: Generation,
-        /// As asked.
+        /// The probe round.
         round: u64,
-        /// What the sender knows of it.
+        /// The sender's knowledge of the generation.
         remains: Remains,
     },
 }
 
-/// That it is proved that a generation cannot go on: those that take part give their word to do nothing more for it.
+/// A promise to stop participating in a generation that provably cannot regain its quorum.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RecoveryPromise {
-    /// The members that take part.
+    /// The members that participate in the recovery.
     pub participants: BTreeSet<Member>,
-    /// The incarnations that are over. What they have said and is still on its way is not listened to any more.
+    /// The incarnations that have ended. Their in-flight messages are ignored from now on.
     pub gone: BTreeSet<Member>,
 }
 
 impl RecoveryPromise {
-    /// The digest of those that take part: the word that they give together.
+    /// Returns the digest of the participants, which identifies their joint promise.
     pub(crate) fn word(&self) -> Digest {
         let parts = self.participants.iter();
         let parts = parts.flat_map(|it| [&it.peer.as_bytes()[..], &it.incarnation.as_bytes()[..]]);
@@ -295,7 +300,7 @@ pub enum Merge {
 }
 
 impl Message {
-    /// The highest term that it speaks of.
+    /// Returns the highest term that the message mentions.
     pub(crate) fn term(&self) -> Option<Term> {
         let of_last = |entries: &[Entry]| entries.last().map_or(Term::ZERO, |entry| entry.term);
         match self {
@@ -329,7 +334,7 @@ impl Message {
 }
 
 impl Message {
-    /// Whether it says that its sender has all that was sent to it.
+    /// Returns whether the message is a successful append reply.
     pub(crate) const fn is_level(&self) -> bool {
         matches!(
             self,
@@ -341,16 +346,17 @@ impl Message {
     }
 }
 
-/// Of what type a member's commands are.
+/// The schema of a member's command type.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandSchema {
-    /// The member: the one that says it, or one that the addressee may not be connected with.
+    /// The member that uses the schema. It is either the sender or a member to which the addressee
+    /// may not be connected.
     pub of: Member,
-    /// The run of the member in which it has that type.
+    /// The run in which the member uses the schema.
     pub run: Run,
-    /// The schema as bytes.
+    /// The encoded schema.
     pub schema: Bytes,
-    /// The fields that the type fills where they are missing, by their places in the schema.
+    /// The schema positions of the fields that have a default value.
     pub filled: Vec<(u32, u32, u32)>,
 }
 
@@ -378,35 +384,35 @@ impl Intent {
     }
 }
 
-/// Who a member is and where it stands.
+/// A member's identity and status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     /// The options that members must share.
     pub terms: Terms,
-    /// So long the others wait for a heartbeat of this member at least, where it leads.
+    /// The minimum time that followers wait for a heartbeat while this member leads.
     pub patience: Duration,
-    /// How eagerly it leads.
+    /// The sender's leadership preference.
     pub preference: LeadershipPreference,
     /// Whether the sender is starting, running or stopping.
     pub intent: Intent,
-    /// Numbers what the sender says of itself: greater whenever it has become something else.
+    /// The version of this hello, which increases whenever the sender's status changes.
     pub ping: u64,
-    /// The greatest such number that the sender has heard from this incarnation of the addressee. So an answer
-    /// is told apart from what was said before the question.
+    /// The highest `ping` that the sender has received from this incarnation of the addressee. It
+    /// distinguishes a response from a hello that was sent before the request.
     pub pong: u64,
-    /// The addressee has not said yet that it has heard this.
+    /// Whether the addressee has yet to acknowledge this hello.
     pub awaits_answer: bool,
-    /// The runs of the sender's store.
+    /// The recent runs of the sender's store.
     pub runs: Runs,
-    /// How far the log went when the sender's store was opened.
+    /// The last log index when the sender's store was opened.
     pub recovered: Index,
-    /// The leader it follows, if any.
+    /// The leader that the sender follows, if any.
     pub leader: Option<PeerId>,
-    /// How far it knows the log of its generation to be committed.
+    /// The sender's commit index.
     pub commit: Index,
-    /// The generation that the addressee said it belongs to has been sealed, as the sender knows.
+    /// The seal of the addressee's announced generation, if the sender knows of one.
     pub sealed: Option<Seal>,
-    /// The generation that the addressee said it belongs to, where the sender's was recovered from it.
+    /// The addressee's announced generation, if the sender's generation was recovered from it.
     pub succeeds: Option<Generation>,
     /// Set if the sender's generation has lost a conflict that waits for an operator.
     pub winner: Option<Winner>,
@@ -419,39 +425,41 @@ pub struct Hello {
 pub struct VoteRequest {
     /// The term that the candidate would lead.
     pub term: Term,
-    /// Where its log ends.
+    /// The position of the candidate's last log entry.
     pub last: Position,
-    /// The leader itself asked for it: a live leader is no reason to refuse.
+    /// Whether the election is part of a leadership transfer. If so, voters grant their vote even
+    /// though they have a live leader.
     pub transfer: bool,
 }
 
-/// The answer to a [`VoteRequest`].
+/// The response to a [`VoteRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vote {
-    /// The term that was asked for.
+    /// The term of the request.
     pub term: Term,
-    /// The term that the voter has seen.
+    /// The voter's current term.
     pub seen: Term,
-    /// It answers a `PreVote`.
+    /// Whether this responds to a `PreVote`.
     pub pre: bool,
-    /// The candidate has the vote.
+    /// Whether the vote is granted.
     pub is_granted: bool,
 }
 
-/// Entries after one that the follower must have.
+/// The arguments of an `AppendEntries` request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Append {
     /// The leader's term.
     pub term: Term,
-    /// The entry before the first.
+    /// The entry that precedes the new entries. The follower's log must contain it.
     pub previous: Position,
-    /// What follows it; nothing in a heartbeat.
+    /// The new entries. A heartbeat has none.
     pub entries: Vec<Entry>,
-    /// How far the leader knows the log to be committed.
+    /// The leader's commit index.
     pub commit: Index,
-    /// The lowest index of which the leader still has the entry.
+    /// The first index that the leader has not compacted.
     pub first_retained: Index,
-    /// The leader's latest round: its echo shows that the follower still followed when the round began. Or [`NO_ROUND`](Self::NO_ROUND).
+    /// The leader's latest round, or [`NO_ROUND`](Self::NO_ROUND). By echoing a round, a follower
+    /// confirms that it still followed the leader when that round began.
     pub round: u64,
     /// Whether this is a periodic heartbeat of an idle group, which may be delayed together with
     /// its reply. A follower cannot infer this, because the round that confirms a strong read also
@@ -460,35 +468,37 @@ pub struct Append {
 }
 
 impl Append {
-    /// The round of an append that only tells the commit index, and needs no answer where the logs agree. A leader's rounds begin with one.
+    /// The round of an append that only announces the commit index, and needs no reply if the logs
+    /// match. Real rounds start at 1.
     pub const NO_ROUND: u64 = 0;
 }
 
-/// What a follower made of an [`Append`].
+/// A follower's response to an [`Append`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppendReply {
     /// The follower's term.
     pub term: Term,
     /// The round of the append.
     pub round: u64,
-    /// Whether the logs agree.
+    /// The result of the log consistency check.
     pub outcome: AppendOutcome,
     /// Whether this acknowledges an append that [can wait](Append::can_wait).
     pub can_wait: bool,
 }
 
-/// Whether the logs agree.
+/// The result of a follower's log consistency check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AppendOutcome {
-    /// They do up to here, durably.
+    /// The logs match up to this index, and the follower has persisted them.
     Matched(Index),
-    /// They do not at the append's previous entry.
+    /// The follower's log does not contain the append's previous entry.
     Conflict {
-        /// The previous index of the append that was refused.
+        /// The previous index of the rejected append.
         refused: Index,
-        /// The highest position at which they may agree.
+        /// The highest position at which the logs may match.
         hint: Position,
-        /// The follower is fetching what it lacks from others: there is no use in sending more.
+        /// Whether the follower is fetching the missing entries from other members. If so, the
+        /// leader stops sending entries.
         catching_up: bool,
     },
 }

@@ -1,4 +1,4 @@
-//! What came of commands that followed each other in one entry, in one piece of memory.
+//! Command outputs that share one buffer.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -7,11 +7,11 @@ use bytes::{Bytes, BytesMut};
 
 use super::types::Index;
 
-/// What came of commands that followed each other in one entry. A clone, or a part, shares the memory.
+/// The outputs of consecutive commands of one entry. Clones and slices share the buffer.
 #[derive(Clone, Debug)]
 pub struct Outputs {
     shared: Arc<Shared>,
-    /// Which of them these are.
+    /// The slots that this value covers.
     range: Range<usize>,
 }
 
@@ -19,20 +19,20 @@ pub struct Outputs {
 struct Shared {
     index: Index,
     slots: Vec<Slot>,
-    /// The outputs, one after the other.
+    /// The concatenated outputs.
     bytes: Bytes,
 }
 
-/// One command.
+/// The location of one command's output.
 #[derive(Clone, Copy, Debug)]
 struct Slot {
-    /// Where in the bytes its output ends: it begins where the one before ends.
+    /// The end offset of the output, which starts at the end of the previous one.
     end: usize,
     is_applied: bool,
 }
 
 impl Outputs {
-    /// Of commands in entry `index`; `None` for one that was given up.
+    /// Collects the outputs of commands in entry `index`. `None` marks a cancelled command.
     pub(crate) fn of<'a>(
         index: Index,
         outputs: impl IntoIterator<Item = Option<&'a [u8]>>,
@@ -47,30 +47,30 @@ impl Outputs {
         all.finish(index)
     }
 
-    /// The entry that they were in.
+    /// Returns the index of the entry that contained the commands.
     #[must_use]
     pub fn index(&self) -> Index {
         self.shared.index
     }
 
-    /// How many commands there are.
+    /// Returns the number of commands.
     #[must_use]
     pub fn len(&self) -> usize {
         self.range.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether there are no commands.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.range.is_empty()
     }
 
-    /// The output of each command, in their order; `None` for one that was given up before it was applied.
+    /// Iterates over the outputs in order, yielding `None` for a cancelled command.
     pub fn iter(&self) -> impl Iterator<Item = Option<&[u8]>> {
         self.iter_from(0)
     }
 
-    /// The same from this place on, which must be there.
+    /// Iterates over the outputs from `place`, which must be in bounds.
     pub(crate) fn iter_from(&self, place: usize) -> impl Iterator<Item = Option<&[u8]>> {
         let first = self.range.start + place;
         let mut start = self.start_of(first);
@@ -82,7 +82,7 @@ impl Outputs {
         })
     }
 
-    /// The output of the command at this place; `None` where it was given up, or there are not so many.
+    /// Returns the output at `place`, or `None` if that command was cancelled or is out of bounds.
     #[must_use]
     pub fn get(&self, place: usize) -> Option<Bytes> {
         let at = self.range.start.checked_add(place)?;
@@ -91,27 +91,31 @@ impl Outputs {
         slot.is_applied.then(|| self.shared.bytes.slice(output))
     }
 
-    /// Those of the commands at these places, which must be there.
+    /// Returns the outputs in the range `places`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the range is out of bounds.
     #[must_use]
     pub fn slice(&self, places: Range<usize>) -> Self {
-        assert!(places.end <= self.len(), "there are not so many outputs");
+        assert!(places.end <= self.len(), "the range is out of bounds");
         Self {
             shared: Arc::clone(&self.shared),
             range: self.range.start + places.start..self.range.start + places.end,
         }
     }
 
-    /// Leaves out the first `count`, or all.
+    /// Drops up to `count` outputs from the front.
     pub(crate) fn drop_first(&mut self, count: usize) {
         self.range.start += count.min(self.len());
     }
 
-    /// The bytes of all of them together.
+    /// Returns the total size of the outputs in bytes.
     pub(crate) fn len_bytes(&self) -> usize {
         self.start_of(self.range.end) - self.start_of(self.range.start)
     }
 
-    /// Where the output of the command at `at` begins.
+    /// Returns the start offset of the output in slot `at`.
     fn start_of(&self, at: usize) -> usize {
         let before = at.checked_sub(1).and_then(|at| self.shared.slots.get(at));
         before.map_or(0, |slot| slot.end)
@@ -126,10 +130,10 @@ impl PartialEq for Outputs {
 
 impl Eq for Outputs {}
 
-/// An output is taken to be about so long before it is known.
+/// The estimated size of an output, for preallocation.
 const OUTPUT_LEN: usize = 8;
 
-/// Collects what comes of commands.
+/// A builder that collects the outputs of commands.
 #[derive(Debug, Default)]
 pub struct OutputsBuilder {
     slots: Vec<Slot>,
@@ -137,7 +141,7 @@ pub struct OutputsBuilder {
 }
 
 impl OutputsBuilder {
-    /// With room for so many commands.
+    /// Creates a builder with capacity for `count` commands.
     pub(crate) fn with_capacity(count: usize) -> Self {
         Self {
             slots: Vec::with_capacity(count),
@@ -145,16 +149,17 @@ impl OutputsBuilder {
         }
     }
 
-    /// The next command was applied, with this output.
+    /// Records the output of the next command.
     pub fn push(&mut self, output: &[u8]) {
         self.bytes.extend_from_slice(output);
         self.end(true);
     }
 
-    /// The next command was applied; `write` appends its output to the buffer, or fails.
+    /// Records the output of the next command, which `write` appends to the buffer.
     ///
     /// # Errors
-    /// As `write` does. It is then as if the command had not been noted.
+    ///
+    /// Returns the error of `write`. Nothing is recorded in that case.
     pub fn push_with<E>(
         &mut self,
         write: impl FnOnce(&mut BytesMut) -> Result<(), E>,
@@ -168,36 +173,36 @@ impl OutputsBuilder {
         written
     }
 
-    /// The next command was given up.
+    /// Records that the next command was cancelled.
     pub(crate) fn push_given_up(&mut self) {
         self.end(false);
     }
 
-    /// Inlined into what is generic over the output, which is compiled elsewhere.
+    /// Completes a slot. This is inlined because its generic callers are compiled in other crates.
     #[inline]
     fn end(&mut self, is_applied: bool) {
         let end = self.bytes.len();
         self.slots.push(Slot { end, is_applied });
     }
 
-    /// How many commands there are.
+    /// Returns the number of commands.
     #[must_use]
     pub fn len(&self) -> usize {
         self.slots.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether there are no commands.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.slots.is_empty()
     }
 
-    /// The bytes of all outputs.
+    /// Returns the total size of the outputs in bytes.
     pub(crate) fn len_bytes(&self) -> usize {
         self.bytes.len()
     }
 
-    /// All of them; they were in entry `index`.
+    /// Returns the collected outputs, which belong to entry `index`.
     #[must_use]
     pub fn finish(self, index: Index) -> Outputs {
         let range = 0..self.slots.len();

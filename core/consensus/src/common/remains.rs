@@ -1,4 +1,4 @@
-//! The remains of a generation that has lost its quorum.
+//! The surviving state of a generation that has lost its quorum.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,59 +6,62 @@ use super::configuration::VoterChange;
 use super::conflict::Seal;
 use super::types::{Generation, Member, Position};
 
-/// Why a member's group has lost its quorum.
+/// The reason why a member's group has lost its quorum.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stalled {
-    /// Its generation.
+    /// The member's generation.
     pub generation: Generation,
-    /// The incarnations that may still go on with it: they neither answer nor are proved to be over. Empty where nobody
-    /// that is left has a log to know that by.
+    /// The unresponsive incarnations that are not proved to have ended, and so could still continue
+    /// the generation. The list is empty if no surviving member has a log that names them.
     pub missing: Vec<Member>,
 }
 
-/// Incarnations named in one answer, at most. A group that names more is not recovered without an operator.
+/// The maximum number of incarnations in one probe response. A group with more can only be
+/// recovered by an operator.
 pub(crate) const NAMED_MAX: usize = 512;
 
-/// What a peer knows of a generation.
+/// A peer's knowledge of a generation.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Remains {
-    /// It hears a leader, or leads.
+    /// Whether the peer leads or has a live leader.
     pub goes_on: bool,
-    /// It belongs to a generation that was recovered from this one.
+    /// Whether the peer belongs to a generation that was recovered from this one.
     pub has_gone_over: bool,
-    /// It knows that the generation was discarded for another.
+    /// The seal, if the peer knows that the generation was discarded in favor of another one.
     pub sealed: Option<Seal>,
-    /// What it has, where it is a member.
+    /// The peer's log, if it is a member of the generation.
     pub part: Option<Part>,
-    /// The members that it has a bond with.
+    /// The members with which the peer has a bond.
     pub knows: Vec<Member>,
-    /// Members that have said [farewell](crate::Message::Farewell).
+    /// The members that have sent a [leave message](crate::Message::Farewell).
     pub departed: Vec<Member>,
-    /// Voters whose store it knows to have been rolled back: it does not vote for them, nor counts their votes.
+    /// The voters whose store the peer knows to be rolled back. It neither votes for them nor
+    /// counts their votes.
     pub rolled_back: Vec<Member>,
 }
 
-/// What a member has of its generation.
+/// A summary of a surviving member's log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Part {
-    /// Where its log ends.
+    /// The position of the last entry.
     pub last: Position,
-    /// The last entry that it knows to be committed.
+    /// The last entry that the member knows to be committed.
     pub commit: Position,
-    /// Its log has the entry that was asked for, or it is known to be committed there.
+    /// Whether the requested entry is in the member's log or in its committed prefix.
     pub has_floor: bool,
-    /// The voters, by the last configuration in its log.
+    /// The voters of the last configuration in the log.
     pub voters: Vec<Member>,
     /// The change in progress, if that configuration is joint.
     pub change: VoterChange,
-    /// All that vote by the configuration that it knows to be committed, or by one after it.
+    /// The voters of the last known committed configuration and of all later configurations.
     pub named: Vec<Member>,
-    /// It leads only where nobody else can, or is about to leave.
+    /// Whether the member leads only as a last resort, or is about to leave.
     pub is_observer: bool,
 }
 
 impl Remains {
-    /// Whether it is of a size that can be handled; asked of all that comes from elsewhere.
+    /// Returns whether the lists are within the size limit. Every response from another member must
+    /// pass this check.
     pub(crate) fn is_sound(&self) -> bool {
         let part = self.part.as_ref();
         let named = part.map_or(0, |part| {

@@ -1,7 +1,9 @@
-//! How a backup is put back: by commands, each with a part of it, and a last one that puts it in the place of the state.
+//! The commands that restore a backup.
 //!
-//! So it is one more change of the state, which all members make at the same place of the log. Commands before it are undone by it, and
-//! commands after it find the state of the backup.
+//! A backup is replicated as a series of commands that each carry one part, followed by a command
+//! that replaces the state. A restore is therefore an ordinary state change, which all members
+//! apply at the same log index. It undoes all earlier commands, and later commands see the restored
+//! state.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -10,22 +12,23 @@ use smalti_base::{text, wire};
 
 use super::entry::{Commands, CommandsBuilder};
 
-/// The [label](Commands::label) of commands that are steps. No schema of an application has it but by a collision of 64 bits.
+/// The [label](Commands::label) of restore steps. An application's schema could only have this
+/// label through a 64-bit hash collision.
 const LABEL: u64 = u64::MAX;
 
-/// One step of putting a backup back.
+/// One step of a restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestoreStep {
-    /// The next part. The first one drops what has come of another backup.
+    /// The next part of the backup. A first part discards any incomplete earlier backup.
     Part {
-        /// So many bytes have come before it.
+        /// The byte offset of this part.
         after: u64,
-        /// The bytes that follow them.
+        /// The contents of this part.
         bytes: Bytes,
     },
-    /// All has come, with this [digest](Self::digest): it takes the place of the state.
+    /// Replaces the state with the backup, whose parts must be complete.
     Put {
-        /// See above.
+        /// The [digest](Self::digest) of the whole backup.
         digest: Digest,
     },
 }
@@ -33,35 +36,38 @@ pub enum RestoreStep {
 /// The result of a step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestoreOutcome {
-    /// It is done.
+    /// The step has succeeded.
     Done,
-    /// A part before it is missing: another backup was begun, or this one was begun so long ago that it was forgotten.
+    /// An earlier part is missing, because another restore has started or this one's session has
+    /// ended.
     Interrupted,
-    /// It is no state of this state machine. Nothing was changed.
+    /// The backup is not a valid state of this state machine. The state is unchanged.
     Refused(#[serde(deserialize_with = "text::deserialize")] String),
 }
 
 impl RestoreStep {
-    /// The bytes of a state, which come in parts.
+    /// Encodes the chunks of a state as the bytes of a backup.
     ///
     /// # Panics
-    /// Never: byte strings can always be encoded.
+    ///
+    /// Never panics, because byte strings can always be encoded.
     #[must_use]
     pub fn bytes_of(state: &[Bytes]) -> Bytes {
         let bytes = wire::encode(&state).expect("byte strings can always be encoded");
         Bytes::from(bytes)
     }
 
-    /// The digest of all bytes.
+    /// Returns the digest of a whole backup.
     #[must_use]
     pub fn digest(bytes: &[u8]) -> Digest {
         Digest::of("smalti restored state", &[bytes])
     }
 
-    /// The step as a command, which has its [`RestoreOutcome`] for an output.
+    /// Encodes the step as a command, whose output is a [`RestoreOutcome`].
     ///
     /// # Panics
-    /// Never: a step can always be encoded.
+    ///
+    /// Never panics, because a step can always be encoded.
     #[must_use]
     pub fn command(&self) -> Commands {
         let mut command = CommandsBuilder::with_label(LABEL);
@@ -70,7 +76,7 @@ impl RestoreStep {
         command.take()
     }
 
-    /// Whether commands are steps.
+    /// Returns whether `commands` are restore steps.
     #[must_use]
     pub const fn are_in(commands: &Commands) -> bool {
         commands.label() == LABEL

@@ -1,4 +1,5 @@
-//! What must be the same for all members: what is in the log, and what is compared when two of them meet.
+//! The options that must be equal on all members. Some are recorded in the log, and others are
+//! compared when two members connect.
 
 use std::fmt;
 
@@ -7,13 +8,17 @@ use smalti_base::id::UniqueId;
 
 use super::config::{Config, StorageClass};
 
-/// What applying an entry depends on, beside the entries before it. Part of the log, so that members with other settings apply it
-/// alike: the first entry has it, and a leader with other settings appends its own.
+/// The settings that affect how entries are applied.
+///
+/// The rules are part of the log, so that members with different settings apply entries
+/// identically. The genesis entry has the initial rules, and a leader with other settings appends
+/// its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Rules {
-    /// The release of these rules, and of the kinds of entries. A leader raises it once all members know the next one.
+    /// The version of the rules and entry types. A leader increments it once all members support
+    /// the next one.
     pub release: u16,
-    /// Names the state machine: what commands mean and what they do.
+    /// The signature of the state machine, which identifies the meaning of its commands.
     pub machine: UniqueId,
     /// See [`Config::sessions_max`].
     pub sessions_max: u32,
@@ -25,18 +30,21 @@ pub struct Rules {
     pub snapshot_bytes: u64,
 }
 
-/// The latest release of the rules that this version of the library knows. Raised with each change of what applying an entry does,
-/// and with each new kind of entry; the former rules stay for logs that have not come to the new ones.
+/// The latest release of the rules that this library version supports.
+///
+/// Increment it when the effect of an entry changes or an entry type is added. The old rules must
+/// remain implemented for logs that have not been upgraded.
 pub const RULES_RELEASE: u16 = 3;
 
 impl Rules {
-    /// Why a node with this state machine, which knows the rules up to release `knows`, cannot go by them.
+    /// Returns why a node cannot follow these rules, given its state machine and the latest release
+    /// that it supports.
     #[must_use]
     pub fn difference(&self, machine: UniqueId, knows: u16) -> Option<Difference> {
         difference((machine, knows), (self.machine, self.release))
     }
 
-    /// The rules that a member with this configuration wants.
+    /// Returns the rules that a member with this configuration proposes.
     #[must_use]
     pub const fn new(release: u16, machine: UniqueId, config: &Config) -> Self {
         Self {
@@ -50,7 +58,7 @@ impl Rules {
     }
 }
 
-/// Why a node with this state machine, which knows the rules up to a release, cannot go by those of another machine and release.
+/// Compares a node's state machine and supported release with those that a group uses.
 fn difference(
     (ours, knows): (UniqueId, u16),
     (theirs, uses): (UniqueId, u16),
@@ -67,47 +75,47 @@ impl Default for Rules {
     }
 }
 
-/// What a member says of its options that the others must share.
+/// A member's announcement of the options that all members must share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Terms {
-    /// Where promises are kept.
+    /// The storage class.
     pub storage: StorageClass,
-    /// Names the state machine.
+    /// The signature of the state machine.
     pub machine: UniqueId,
-    /// The latest [release](Rules::release) of the rules that the member knows.
+    /// The latest [release](Rules::release) of the rules that the member supports.
     pub knows: u16,
-    /// The release that is in force in its generation; 0 where it belongs to none.
+    /// The release that the member's generation uses, or 0 if it has no generation.
     pub uses: u16,
 }
 
-/// Why two nodes cannot be members of one group: an option that differs.
+/// An incompatibility that prevents two nodes from being members of the same group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Difference {
-    /// Where the group is kept.
+    /// One node stores the group in memory, and the other on disk.
     Storage {
-        /// This node's.
+        /// The storage class of this node.
         ours: StorageClass,
-        /// The other's.
+        /// The storage class of the other node.
         theirs: StorageClass,
     },
     /// The state machines have different signatures.
     Machine {
-        /// This node's.
+        /// The signature of this node's state machine.
         ours: UniqueId,
-        /// The other's, or that of the group's log.
+        /// The signature on the other node or in the group's log.
         theirs: UniqueId,
     },
     /// This node's version of Smalti is too old for the group.
     TooOld {
-        /// The latest release of the rules that it knows.
+        /// The latest release of the group rules that this node supports.
         knows: u16,
         /// The release that the group uses.
         uses: u16,
     },
     /// The other node's version of Smalti is too old for the group.
     PeerTooOld {
-        /// The latest release of the rules that it knows.
+        /// The latest release of the group rules that the other node supports.
         knows: u16,
         /// The release that the group uses.
         uses: u16,
@@ -126,7 +134,8 @@ impl Default for Terms {
 }
 
 impl Terms {
-    /// The first difference that keeps two nodes from being in one generation, whatever they belong to now.
+    /// Returns the first incompatibility that prevents two nodes from sharing a generation,
+    /// regardless of their current generations.
     #[must_use]
     pub fn difference(&self, theirs: &Self) -> Option<Difference> {
         if self.storage != theirs.storage {
@@ -149,24 +158,27 @@ impl fmt::Display for Difference {
         match self {
             Self::Storage { ours, theirs } => write!(
                 f,
-                "this node keeps the group {}, the other one {}; give both the same storage",
+                "this node stores the group {}, but the other node stores it {}; use the same \
+                 storage on both",
                 place(ours),
                 place(theirs)
             ),
             Self::Machine { ours, theirs } => write!(
                 f,
-                "this node's state machine has signature {}, the group's {}; run the same one on all nodes, or give the new one \
-                 another key",
+                "this node's state machine has signature {}, but the group's has {}; run the \
+                 same state machine on all nodes, or use a different group key",
                 ours.short(),
                 theirs.short()
             ),
             Self::TooOld { knows, uses } => write!(
                 f,
-                "the group uses rules of release {uses}, and this version of Smalti knows {knows} at most; upgrade this node"
+                "the group uses rules release {uses}, but this version of Smalti only supports \
+                 up to {knows}; upgrade this node"
             ),
             Self::PeerTooOld { knows, uses } => write!(
                 f,
-                "the group uses rules of release {uses}, and the other node's version of Smalti knows {knows} at most; upgrade it"
+                "the group uses rules release {uses}, but the other node only supports up to \
+                 {knows}; upgrade that node"
             ),
         }
     }

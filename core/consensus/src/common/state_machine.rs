@@ -1,4 +1,4 @@
-//! What the group replicates.
+//! The interface of the replicated state machine.
 
 use bytes::Bytes;
 use smalti_base::id::{Digest, UniqueId};
@@ -6,15 +6,29 @@ use smalti_base::id::{Digest, UniqueId};
 use super::outputs::OutputsBuilder;
 use super::types::{Index, Term};
 
-/// Where a command is applied.
+/// The log position at which a command is applied.
+///
+/// The context is identical on all members, so a state machine may use it without losing
+/// determinism, for example as a version number or a fencing token.
+///
+/// # Examples
+///
+/// ```
+/// # mod smalti { pub mod groups { pub use smalti_consensus::*; } }
+/// use smalti::groups::{ApplyContext, Index, Term};
+///
+/// // A context for a unit test of a state machine.
+/// let context = ApplyContext::new(Index(17), Term(4));
+/// assert_eq!(context.index, Index(17));
+/// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ApplyContext {
-    /// The entry it comes from.
+    /// The index of the entry that contains the command. Commands of one batch share an index.
     pub index: Index,
     /// The term of that entry.
     pub term: Term,
-    /// The release of the group's own rules that is in force. State machines of applications need not look at it.
+    /// The current release of the group's internal rules. Applications can ignore it.
     pub release: u16,
 }
 
@@ -30,25 +44,28 @@ impl ApplyContext {
     }
 }
 
-/// What the group replicates: a function of the commands applied to it, in order, and of nothing else.
+/// A deterministic state machine, whose state depends only on the sequence of applied commands.
 ///
-/// The same commands must give the same outputs and the same state on every member: no clock, no
-/// randomness, no order of a default-hashed map, nothing of the node it runs on.
+/// Equal command sequences must produce equal outputs and an equal state on every member. An
+/// implementation must not depend on clocks, randomness, the iteration order of a randomly seeded
+/// hash map, or the local node.
 pub trait StateMachine {
-    /// The state at one moment, cheap to take and unmoved by what is applied afterwards.
+    /// A point-in-time view of the state, which is cheap to create and unaffected by later
+    /// commands.
     type Frozen: FrozenState;
 
-    /// Applies a command and gives its output.
+    /// Applies a command and returns its output.
     ///
-    /// Commands come from members of the group: one that cannot be decoded is to be answered, not to
-    /// panic over.
+    /// Commands come from other members. An implementation must respond to a command that it cannot
+    /// decode, and must not panic.
     fn apply(&mut self, context: ApplyContext, command: &[u8]) -> Bytes;
 
-    /// Says what the next commands have in common, until it is called again: their [label](crate::Commands::label). Default: without effect.
+    /// Sets the [label](crate::Commands::label) of the following commands, until the next call. The
+    /// default implementation does nothing.
     fn expect(&mut self, _label: u64) {}
 
-    /// Applies commands that follow each other in one entry, all of them, and gives the output of each to `outputs`.
-    /// Default: [`apply`](Self::apply) one after the other.
+    /// Applies all `commands`, which are consecutive commands of one entry, and pushes each output
+    /// to `outputs`. The default implementation calls [`apply`](Self::apply) for each command.
     fn apply_batch(
         &mut self,
         context: ApplyContext,
@@ -60,32 +77,37 @@ pub trait StateMachine {
         }
     }
 
-    /// The present state.
+    /// Returns a point-in-time view of the current state.
     fn freeze(&self) -> Self::Frozen;
 
-    /// Puts the state of a snapshot in place of the present one.
+    /// Replaces the state with that of a snapshot.
     ///
     /// # Errors
-    /// [`RestoreError`] where the chunks are not such a state; the present one is then unchanged.
+    ///
+    /// Returns [`RestoreError`] if the chunks are not a valid state. The current state is then
+    /// unchanged.
     fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError>;
 
-    /// Puts the state of a backup in place of the present one, as a command would: all members do it at the same place of the log. Default:
-    /// [`restore`](Self::restore).
+    /// Replaces the state with that of a backup. Like a command, this runs on all members at the
+    /// same log index. The default implementation calls [`restore`](Self::restore).
     ///
     /// # Errors
-    /// [`RestoreError`] where the chunks are not such a state for any member; the present one is then unchanged.
+    ///
+    /// Returns [`RestoreError`] if the chunks are not a valid state. All members must reach the
+    /// same result. The current state is then unchanged.
     fn put_back(&mut self, context: ApplyContext, chunks: &[Bytes]) -> Result<(), RestoreError> {
         let _ = context;
         self.restore(chunks)
     }
 
-    /// Names the state machine. Members whose state machines have different names are not in one group. Default: one name for all.
+    /// Returns the id of this kind of state machine. Members with different signatures cannot share
+    /// a group. The default implementation returns a constant.
     fn signature(&self) -> UniqueId {
         UniqueId::from_bytes([0; 32])
     }
 
-    /// Whether equal states give equal chunks on every member, so that one snapshot may be put together
-    /// from several sources. Default: no.
+    /// Returns whether equal states encode to equal chunks on every member, so that a snapshot can
+    /// be assembled from several sources. The default is `false`.
     fn is_canonical(&self) -> bool {
         false
     }
@@ -98,20 +120,22 @@ pub trait StateMachine {
     }
 }
 
-/// A state that can be written as chunks.
+/// A state that can be encoded as chunks.
 pub trait FrozenState {
-    /// The state as chunks of about `len` bytes each, in order; `None` where it could not be restored from them.
+    /// Encodes the state as chunks of about `len` bytes. Returns `None` if the state could not be
+    /// restored from them.
     fn chunks(&self, len: usize) -> Option<Vec<Bytes>>;
 
-    /// Whether it could be restored from its chunks, as far as that can be told at little cost. The log below a state that could not
-    /// is kept. The chunks would have about `len` bytes each. Default: yes.
+    /// Returns whether the state could be restored from chunks of about `len` bytes, according to a
+    /// cheap check. If not, the log below this state is not compacted. The default is `true`.
     fn is_restorable(&self, len: usize) -> bool {
         let _ = len;
         true
     }
 }
 
-/// A snapshot that is not one of this state machine.
+/// The error returned if a snapshot or backup is not a valid state of the state machine. The string
+/// describes the cause.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the snapshot is not a state of this state machine: {0}")]
+#[error("the snapshot is not a valid state of this state machine: {0}")]
 pub struct RestoreError(pub String);

@@ -1,4 +1,4 @@
-//! What can be seen of a machine from outside.
+//! The externally visible status of a member.
 
 use std::collections::BTreeSet;
 
@@ -12,44 +12,44 @@ use super::name::LocalName;
 use super::remains::Stalled;
 use super::types::{Generation, Index, Member, Position, Term};
 
-/// The names of a member, and how eagerly it leads.
+/// The identity and leadership preference of a member.
 #[derive(Clone, Copy, Debug)]
 pub struct Identity {
     /// The group.
     pub group: GroupId,
     /// The node.
     pub peer: PeerId,
-    /// How eagerly it leads.
+    /// The initial leadership preference.
     pub preference: LeadershipPreference,
     /// The node's name. It lets an in-memory group recognize the node after a restart with a new
     /// key. Durable groups ignore it.
     pub name: Option<LocalName>,
 }
 
-/// Where a member stands, for its node, for inspection and for checks.
+/// The status of a member, for its driver, for inspection and for invariant checks.
 #[derive(Clone, Copy, Debug)]
 pub struct Status<'a> {
-    /// The member itself.
+    /// The local member.
     pub me: Member,
-    /// The generation that it belongs to.
+    /// The member's generation.
     pub generation: Option<Generation>,
-    /// What it does at present.
+    /// The member's current role.
     pub role: Role,
-    /// The latest term that it has seen.
+    /// The current term.
     pub term: Term,
-    /// The leader that it follows, or itself.
+    /// The current leader, which may be this member.
     pub leader: Option<Member>,
-    /// Its current leadership preference.
+    /// The current leadership preference.
     pub preference: LeadershipPreference,
-    /// Where its log ends.
+    /// The position of the last log entry.
     pub last: Position,
-    /// How far it knows the log to be committed.
+    /// The commit index.
     pub commit: Index,
-    /// How far its state machine has come.
+    /// The index of the last applied entry.
     pub applied: Index,
-    /// How many commands of clients have been applied, by all members alike.
+    /// The number of applied client commands, which is equal on all members at the same index.
     pub commands: u64,
-    /// It lacks entries that others have, and asks them.
+    /// Whether the member is fetching missing entries from other members.
     pub is_catching_up: bool,
     /// Whether the member has a leader and has applied all writes that were acknowledged before it
     /// found that leader. A member that can vote first becomes ready only once it votes or the
@@ -57,39 +57,39 @@ pub struct Status<'a> {
     pub is_ready: bool,
     /// Whether the member is caught up, but not ready because the group may need its vote.
     pub awaits_vote: bool,
-    /// The release of the rules by which it applies the next entry.
+    /// The release of the rules under which the next entry is applied.
     pub release: u16,
-    /// Whether its generation goes on, as far as that is applied.
+    /// The generation's phase, according to the applied log.
     pub phase: Phase,
     /// The conflict between its generation and another one that waits for an operator.
     pub conflict: Option<Conflict>,
-    /// Why the group has lost its quorum, where it does as far as the member knows.
+    /// The reason for the loss of quorum, if the member has detected one.
     pub stalled: Option<&'a Stalled>,
-    /// The peers that were missing at any time since the group lost its quorum, and still matter. The node stays connected with them, or tries to, though they
-    /// may have left the group.
+    /// The peers that have been missing at any time since the loss of quorum and are still
+    /// relevant. The node tries to stay connected to them, although they may have left the group.
     pub sought: &'a BTreeSet<PeerId>,
-    /// The leader has said that this node may be stopped now: the others go on without it.
+    /// Whether the leader has confirmed that the group stays available if this node stops now.
     pub may_stop: bool,
-    /// The lowest index of which it has the entry.
+    /// The first log index that has not been compacted.
     pub first_retained: Index,
-    /// The voters in force.
+    /// The current configuration.
     pub configuration: &'a Configuration,
 }
 
-/// What a member does.
+/// The Raft role of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Role {
-    /// It belongs to no generation yet.
+    /// The member has not joined or created a generation yet.
     Forming,
-    /// It follows, or looks for a leader.
+    /// The member follows a leader or waits for one. Learners and observers also have this role.
     Follower,
-    /// It asks whether it would be elected.
+    /// The member is running a pre-vote, to check whether it could win an election.
     PreCandidate,
-    /// It stands for election.
+    /// The member has started an election and is requesting votes.
     Candidate,
-    /// It leads.
+    /// The member is the leader.
     Leader,
-    /// It has stopped.
+    /// The group has stopped on this node.
     Stopped,
 }

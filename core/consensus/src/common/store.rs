@@ -1,8 +1,8 @@
-//! What a machine has written down, and what it finds again.
+//! The interface to durable storage.
 //!
-//! The machine emits [`Write`]s in order, each under a number, and holds back all that depends on one
-//! until it is told that the write is durable. A write is atomic: after a crash all of it is there or
-//! nothing, and nothing of what came after one that is missing.
+//! A group's state machine emits numbered [`Write`]s in order, and holds back every message that
+//! depends on a write until that write is reported durable. Writes are atomic and ordered. After a
+//! crash, the store contains a prefix of the writes, each of which is complete.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -13,112 +13,118 @@ use super::conflict::Seals;
 use super::entry::Entry;
 use super::types::{Generation, Index, Member, Position, Runs, Term};
 
-/// The few values that every promise rests on.
+/// The state that must be durable before a member sends a vote or an acknowledgement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HardState {
-    /// Which incarnation of the node this is. A durable member keeps it across restarts; one that leaves a
-    /// creation, or discards a generation for another, draws another in the same write that forgets it.
+    /// The node's incarnation, which a durable member retains across restarts. A member that leaves
+    /// or discards its generation generates a new incarnation in the same write that deletes the
+    /// log.
     pub incarnation: Incarnation,
-    /// How often the node has started with this store. One that is lower than seen before shows that the
-    /// store was rolled back.
+    /// The number of times that the node has started with this store. A number lower than one seen
+    /// before shows that the store was rolled back.
     pub boot: u64,
-    /// The last of those starts.
+    /// The ids of the most recent runs.
     pub runs: Runs,
-    /// The generation it belongs to.
+    /// The member's generation.
     pub generation: Option<Generation>,
-    /// The latest term it has seen.
+    /// The current term.
     pub term: Term,
-    /// The member that it has voted for in that term.
+    /// The candidate that received this member's vote in the current term.
     pub vote: Option<Member>,
-    /// The last generations that it has discarded for others, the latest one first: others may still have to
-    /// hear of it.
+    /// The seals of the most recently discarded generations, the latest first. Other members may
+    /// not have learned of them yet.
     pub seals: Seals,
 }
 
-/// What a snapshot covers, and the digests of its parts.
+/// The metadata of a snapshot, including the digests of its chunks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     /// The generation.
     pub generation: Generation,
-    /// The last entry whose effect is in it.
+    /// The last entry that the snapshot includes.
     pub position: Position,
-    /// The voters there.
+    /// The configuration at that entry.
     pub configuration: Configuration,
-    /// The entry that says so.
+    /// The index of the entry that contains the configuration.
     pub configured_at: Index,
-    /// The digest of each chunk, in order. The first ones hold the sessions, the others the state.
+    /// The digest of each chunk, in order. The first chunks hold the sessions, and the rest hold
+    /// the application state.
     pub chunks: Vec<Digest>,
 }
 
-/// The digest by which a manifest names a chunk.
+/// Returns the digest that identifies a chunk in a manifest.
 pub(crate) fn chunk_digest(chunk: &[u8]) -> Digest {
     Digest::of("smalti snapshot chunk", &[chunk])
 }
 
-/// A snapshot with all its parts.
+/// A complete snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
-    /// What it covers.
+    /// The snapshot's metadata.
     pub manifest: Manifest,
-    /// Its chunks.
+    /// The snapshot's chunks.
     pub chunks: Vec<Bytes>,
 }
 
-/// A part of a snapshot that is being written. It counts for nothing until a write names its manifest, and
-/// is forgotten when the store is opened anew.
+/// A chunk of a snapshot that is being written. It has no effect until a write contains the
+/// manifest, and is discarded when the store is reopened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StagedChunk {
-    /// Where the snapshot lies. A chunk of another position begins a new one, and drops the one before.
+    /// The position of the snapshot. A chunk with another position starts a new snapshot and
+    /// discards the staged chunks.
     pub position: Position,
-    /// Which of its chunks.
+    /// The number of the chunk.
     pub number: u32,
-    /// Its bytes.
+    /// The contents of the chunk.
     pub bytes: Bytes,
 }
 
-/// What is to be made durable, all of it or nothing. Carried out in the order of the fields; what must hold
-/// of it is what [`Outline::carry_out`](crate::raft::Outline::carry_out) checks.
+/// An atomic update of the durable state.
+///
+/// The fields are applied in declaration order.
+/// [`Outline::carry_out`](crate::raft::Outline::carry_out) checks that a write is valid.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Write {
-    /// Forgets log and snapshots, staged ones too: the node has left its generation. The hard state stays,
-    /// unless it is replaced.
+    /// Whether to delete the log and all snapshots, including staged chunks, because the node has
+    /// left its generation. The hard state remains unless it is replaced.
     pub reset: bool,
-    /// Replaces the hard state. The first write of a group has one.
+    /// Replaces the hard state. The first write of a group must set it.
     pub hard_state: Option<HardState>,
-    /// Puts a part of a snapshot beside the log.
+    /// Stages a snapshot chunk.
     pub staged: Option<StagedChunk>,
-    /// Makes the staged chunks the snapshot that recovery begins with, in place of the one before.
+    /// Turns the staged chunks into the snapshot from which recovery starts, replacing the previous
+    /// snapshot.
     pub snapshot: Option<Manifest>,
-    /// Drops the whole log: it does not continue the snapshot of the same write.
+    /// Whether to delete the whole log, because it does not continue the snapshot in this write.
     pub drop_log: bool,
-    /// Drops the log up to here, this entry included. At or below the index of the snapshot, that of the
-    /// same write included, always.
+    /// Compacts the log up to and including this index. The index never exceeds that of the
+    /// snapshot, which may be part of this write.
     pub compact_through: Option<Index>,
-    /// Puts entries at their places. What was at the first one's place or above is dropped before.
+    /// Appends entries, after truncating the log at the index of the first one.
     pub entries: Vec<Entry>,
 }
 
 impl Write {
-    /// Whether it changes nothing.
+    /// Returns whether the write changes nothing.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 }
 
-/// What was found when a store was opened.
+/// The state that a store has loaded for a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovered {
     /// The hard state, as last written.
     pub hard_state: HardState,
     /// The snapshot, if there is one.
     pub snapshot: Option<Snapshot>,
-    /// The log: without holes, from at most one above the snapshot.
+    /// The contiguous log, which starts no later than the entry after the snapshot.
     pub entries: Vec<Entry>,
 }
 
 impl Recovered {
-    /// Where the log ends.
+    /// Returns the last index of the log or snapshot.
     pub(crate) fn last(&self) -> Index {
         let snapshot = self.snapshot.as_ref();
         let covered = snapshot.map_or(Index::ZERO, |it| it.manifest.position.index);
@@ -127,24 +133,25 @@ impl Recovered {
             .map_or(covered, |entry| entry.index.max(covered))
     }
 
-    /// Whether the log goes on from the snapshot, and both belong to the member; else why not.
+    /// Checks that the log continues the snapshot, and that the snapshot belongs to the member's
+    /// generation.
     pub(crate) fn check(&self) -> Result<(), String> {
         let snapshot = self.snapshot.as_ref();
         let covered = snapshot.map_or(Index::ZERO, |it| it.manifest.position.index);
         let of = snapshot.map(|it| it.manifest.generation);
         if of.is_some() && of != self.hard_state.generation {
-            return Err("it is of another generation than the member".to_owned());
+            return Err("the snapshot belongs to another generation than the member".to_owned());
         }
         let first = self.entries.first().map(|entry| entry.index);
         if let Some(first) = first.filter(|first| *first > covered.next()) {
             return Err(format!(
-                "it covers the log up to {covered}, and the log that was kept begins at {first}"
+                "the snapshot ends at index {covered}, but the retained log starts at {first}"
             ));
         }
         let mut expected = first;
         for index in self.entries.iter().map(|entry| entry.index) {
             if expected != Some(index) {
-                return Err(format!("entry {index} of the log follows a hole"));
+                return Err(format!("the log has a gap before entry {index}"));
             }
             expected = Some(index.next());
         }
@@ -152,102 +159,112 @@ impl Recovered {
     }
 }
 
-/// Where the machines of a node write. Calls block: they are made where that harms nobody.
+/// The durable storage of a node's groups. All methods block, so they must not run on an async
+/// executor.
 ///
-/// One store serves all groups of a node, so that one [`sync`](Self::sync) makes durable what all of them
-/// wait for. After an error the store is not to be used again before it has been opened anew: what the
-/// disk holds then is unknown, and a second try that succeeds proves nothing about the first (Rebello et
-/// al., Can Applications Recover from fsync Failures?, ATC 2020).
+/// One store serves all groups of a node, so that a single [`sync`](Self::sync) covers the writes
+/// of all of them.
+///
+/// After an error, the store must not be used until it has been reopened. The state of the disk is
+/// then unknown, and a successful retry proves nothing about the failed attempt (Rebello et al.,
+/// Can Applications Recover from fsync Failures?, ATC 2020).
 pub trait Storage: Send {
-    /// What is there for `group`; `None` where nothing was ever written. What was written and is not yet
-    /// durable is there too.
+    /// Loads the state of `group`, including writes that are not durable yet. Returns `None` if
+    /// nothing was ever written.
     ///
     /// # Errors
-    /// Where it cannot be read, or is not what was written.
+    ///
+    /// Fails if the data cannot be read or is corrupt.
     fn load(&mut self, group: &GroupId) -> Result<Option<Recovered>, StorageError>;
 
-    /// Takes note of a write. It is durable after the next [`sync`](Self::sync) that succeeds.
+    /// Records a write, which is durable after the next successful [`sync`](Self::sync).
     ///
     /// # Errors
-    /// Where it cannot be written, or contradicts what is there.
+    ///
+    /// Fails if the write cannot be stored or is inconsistent with the stored state.
     fn write(&mut self, group: &GroupId, write: Write) -> Result<(), StorageError>;
 
-    /// Makes durable all that was written.
+    /// Makes all previous writes durable.
     ///
     /// # Errors
-    /// Where it cannot be made durable. Part of it may be.
+    ///
+    /// Fails if the data cannot be synced. Some of the writes may be durable nevertheless.
     fn sync(&mut self) -> Result<(), StorageError>;
 
-    /// Forgets all of `group`: the node has left it for good. Durable after the next sync.
+    /// Deletes all state of `group`, which the node has left permanently. The deletion is durable
+    /// after the next sync.
     ///
     /// # Errors
-    /// Where it cannot be written.
+    ///
+    /// Fails if the deletion cannot be written.
     fn forget(&mut self, group: &GroupId) -> Result<(), StorageError>;
 }
 
-/// Why a store failed.
+/// An error from a node's durable storage.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum StorageError {
-    /// The disk refused.
+    /// A disk operation has failed.
     #[error(
-        "the disk failed while {doing}: {cause}; the node's groups stop until it is started again"
+        "the disk failed while {doing}: {cause}; the node's groups are stopped until it restarts"
     )]
     Disk {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
-        /// What the disk said.
+        /// The underlying error message.
         cause: String,
     },
     /// The disk is full.
-    #[error("no space is left on the disk while {doing}; free some and start the node again")]
+    #[error("no space is left on the disk while {doing}; free up space and restart the node")]
     Full {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
     },
-    /// What is there is not what was written.
+    /// Stored data is corrupt. The store has not modified it.
     #[error(
         "{what} is damaged and was not modified: {how}; move the whole data directory away and \
          restart the node, which then catches up from the other members"
     )]
     Damaged {
-        /// The file or the part of it.
+        /// The corrupt file, or the affected part of it.
         what: String,
-        /// What is wrong with it.
+        /// A description of the corruption.
         how: String,
     },
-    /// What is there belongs to something else.
-    #[error("{what} is not ours: {how}; it is left as it is: give another data directory")]
+    /// Stored data belongs to another node or application. The store has not modified it.
+    #[error("{what} belongs to another owner and was not modified: {how}; use a different data \
+         directory")]
     Foreign {
-        /// The file or the part of it.
+        /// The file, or the affected part of it.
         what: String,
-        /// Whose it seems to be.
+        /// The evidence that the data has another owner.
         how: String,
     },
-    /// What was there is gone.
+    /// A file that existed earlier is missing.
     #[error(
         "{what} is missing beside {beside}; if it was moved, move it back, but never restore it \
          from a copy; otherwise remove the whole data directory, and the node starts with a new id"
     )]
     Missing {
-        /// The file.
+        /// The missing file.
         what: String,
-        /// What shows that it was there.
+        /// The remaining data that shows that the file existed.
         beside: String,
     },
-    /// Another process has it open.
-    #[error("{what} is in use by another process; stop that, or give another data directory")]
+    /// Another process has the data directory open.
+    #[error("{what} is in use by another process; stop that process or use a different data directory")]
     InUse {
         /// The directory.
         what: String,
     },
-    /// What was to be written contradicts what is there. Nothing of it was written.
-    #[error("the store was given what cannot be: {how}; this is a defect, report it")]
+    /// A write was inconsistent with the stored state and was rejected entirely. This indicates a
+    /// bug in Smalti.
+    #[error("inconsistent write to the store: {how}; this is a bug, please report it")]
     Contradiction {
-        /// What does not fit.
+        /// A description of the inconsistency.
         how: String,
     },
-    /// It failed before.
-    #[error("the store has failed before and is closed until the node is started again")]
+    /// The store is closed because of an earlier failure.
+    #[error("the store is closed after an earlier failure; restart the node")]
     Closed,
 }

@@ -1,4 +1,4 @@
-//! The numbers and names that everything else is made of.
+//! Basic identifiers and counters.
 
 use std::fmt;
 use std::str::FromStr;
@@ -20,16 +20,16 @@ macro_rules! number {
         pub struct $name(pub u64);
 
         impl $name {
-            /// Before the first.
+            /// The value that precedes the first valid one.
             pub const ZERO: Self = Self(0);
 
-            /// The one after this.
+            /// Returns the next value, saturating at `u64::MAX`.
             #[must_use]
             pub const fn next(self) -> Self {
                 Self(self.0.saturating_add(1))
             }
 
-            /// The one before this; none comes before [`ZERO`](Self::ZERO).
+            /// Returns the previous value, saturating at [`ZERO`](Self::ZERO).
             #[must_use]
             pub const fn previous(self) -> Self {
                 Self(self.0.saturating_sub(1))
@@ -45,35 +45,48 @@ macro_rules! number {
 }
 
 number! {
-    /// A term: at most one leader is elected in each. The creator leads term 1.
+    /// A Raft term. Each term has at most one leader, and the creator of a group leads term 1.
     Term
 }
-/// No group comes so far. Higher terms are not believed.
+/// The maximum valid term. No group reaches it, so messages with higher terms are ignored.
 pub(crate) const TERM_MAX: Term = Term(u64::MAX / 2);
 
 number! {
-    /// The place of an entry in the log. The creation is entry 1.
+    /// The index of an entry in a group's log. The genesis entry has index 1.
     Index
 }
 number! {
-    /// The place of a command in its session, from 1.
+    /// The sequence number of a command in its session, starting at 1.
     Sequence
 }
 
-/// Where a log ends, or an entry lies. Ordered as elections compare logs: by term, then by index (Ongaro
-/// and Ousterhout 2014, section 5.4.1).
+/// The term and index of a log entry.
+///
+/// Positions are ordered by term and then by index, which is how elections compare logs (Ongaro and
+/// Ousterhout 2014, section 5.4.1). The string form is `INDEX@TERM`.
+///
+/// # Examples
+///
+/// ```
+/// # mod smalti { pub mod groups { pub use smalti_consensus::{Position as Cursor, *}; } }
+/// use smalti::groups::{Cursor, Index, Term};
+///
+/// let cursor: Cursor = "17@4".parse().unwrap();
+/// assert_eq!((cursor.index, cursor.term), (Index(17), Term(4)));
+/// assert!(cursor > "90@3".parse().unwrap());
+/// ```
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Position {
     /// The term of the entry.
     pub term: Term,
-    /// Its index.
+    /// The index of the entry.
     pub index: Index,
 }
 
 impl Position {
-    /// Before the first entry.
+    /// The position before the first entry.
     pub const ZERO: Self = Self {
         term: Term::ZERO,
         index: Index::ZERO,
@@ -86,7 +99,7 @@ impl fmt::Display for Position {
     }
 }
 
-/// As it is displayed.
+/// Parses a position in the form `INDEX@TERM`.
 impl FromStr for Position {
     type Err = ParsePositionError;
 
@@ -101,13 +114,15 @@ impl FromStr for Position {
     }
 }
 
-/// A text that names no entry of a log.
+/// The error returned if a string is not a log position in the form `INDEX@TERM`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("an entry is given as INDEX@TERM, such as 17@4, as logs name it")]
+#[error("invalid log position; expected INDEX@TERM, such as 17@4")]
 pub struct ParsePositionError;
 
-/// A group from one creation on: the digest of that. Two creations never have the same, since each has 32
-/// fresh random bytes; so logs of two generations are never taken for one.
+/// The id of one history of a group, which starts when the group is created or recovered.
+///
+/// The id is a digest of the event that started the generation. It includes 32 random bytes, so the
+/// logs of two generations are never mistaken for each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Generation(pub Digest);
@@ -118,13 +133,14 @@ impl fmt::Display for Generation {
     }
 }
 
-/// A peer in one of its incarnations, which votes and acknowledges. A peer that has forgotten what it promised is
-/// another member.
+/// One incarnation of a peer, which is the unit that votes and acknowledges entries. A peer that
+/// has lost its votes and log is a different member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Member {
     /// The peer.
     pub peer: PeerId,
-    /// Which of its incarnations: fresh with each start in memory, stored with the vote where that is durable.
+    /// The peer's incarnation. An in-memory member generates a new one at each start, and a durable
+    /// member stores it with its vote.
     pub incarnation: Incarnation,
 }
 
@@ -134,42 +150,44 @@ impl fmt::Display for Member {
     }
 }
 
-/// One run of a member, from a start to the next. A durable member is the same member in all of its runs.
+/// One run of a member, from one start to the next. A durable member retains its identity across
+/// runs.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Run {
-    /// How often the member's store has been opened; always 0 in memory.
+    /// The number of times that the member's store has been opened. Always 0 in memory.
     pub boot: u64,
-    /// Drawn at the start, and kept in the store. Two runs of a member under one boot number show that its store was rolled back
-    /// between them: a copy that was made before the first of them has the number before it.
+    /// A random id that is generated at startup and persisted. Two runs with the same boot number
+    /// but different ids show that the store was rolled back to a copy from before the first of
+    /// them.
     pub id: u64,
 }
 
 impl Run {
-    /// Whether this run cannot come after `other` unless the member's store was rolled back.
+    /// Returns whether this run can only follow `other` if the member's store was rolled back.
     #[must_use]
     pub const fn is_rolled_back_from(self, other: Self) -> bool {
         self.boot < other.boot || (self.boot == other.boot && self.id != other.id)
     }
 }
 
-/// How many runs a member knows its own by, the present one among them.
+/// The number of run ids that a member retains, including the current one.
 const RUNS: usize = 8;
 
-/// The ids of the last runs of a member's store, the present one first; 0 where there was none.
+/// The ids of the most recent runs of a member's store, the current one first. Unused slots are 0.
 ///
-/// By boot numbers alone nobody sees that a store was rolled back once it has been opened so often since that it has come past
-/// the number it had before. The ids tell: a run that others have heard of is among those before the present one, unless
-/// the store forgot it or that was too long ago.
+/// Boot numbers alone do not reveal a rollback once the store has been reopened often enough to
+/// pass its previous number. The ids do, because every run that other members have seen must be in
+/// this list, unless it was rolled back or is too old.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Runs([u64; RUNS]);
 
 impl Runs {
-    /// None yet.
+    /// The empty list.
     pub const NONE: Self = Self([0; RUNS]);
 
-    /// These, and then the run `id`.
+    /// Returns the list with the run `id` added as the current run.
     #[must_use]
     pub fn then(mut self, id: u64) -> Self {
         self.0.rotate_right(1);
@@ -177,8 +195,8 @@ impl Runs {
         self
     }
 
-    /// Whether the store that has had these runs, the last of which was its number `boot`, never had the run `other`: it was
-    /// rolled back to before that. Where the run was too long ago it is not known, and taken for had.
+    /// Returns whether the store was rolled back to before the run `other`. `boot` is the number of
+    /// the store's current run. Returns `false` if `other` is too old to tell.
     #[must_use]
     pub fn lack(&self, boot: u64, other: Run) -> bool {
         let Some(since) = boot.checked_sub(other.boot) else {
@@ -195,12 +213,26 @@ impl fmt::Display for Run {
     }
 }
 
-/// A place in the history of a group. Indexes of two generations cannot be compared.
+/// A point in the history of a group, consisting of a generation and a log index.
+///
+/// Indexes are only comparable within one generation.
+///
+/// # Examples
+///
+/// ```
+/// # mod smalti { pub mod groups { pub use smalti_consensus::*; } }
+/// use smalti::groups::Version;
+///
+/// /// Returns whether a replica at `current` is known to include the write at `written`.
+/// fn includes(current: Version, written: Version) -> bool {
+///     current.generation == written.generation && current.index >= written.index
+/// }
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Version {
     /// The generation.
     pub generation: Generation,
-    /// The entry.
+    /// The log index within the generation.
     pub index: Index,
 }
 
@@ -216,18 +248,18 @@ impl fmt::Display for Version {
 pub struct Genesis {
     /// The group.
     pub group: GroupId,
-    /// Fresh random bytes: without them a group created again by the same members would take messages of
-    /// its earlier generation for its own.
+    /// Random bytes. Without them, a group that the same members create again would accept messages
+    /// from its earlier generation.
     pub nonce: [u8; 32],
     /// The member that creates the group, and is its first voter and the leader of term 1.
     pub creator: Member,
-    /// The generation that this one goes on from.
+    /// The generation that this one continues.
     pub parent: Option<Generation>,
     /// The epoch. It exceeds the epochs of the generations that an operator has replaced.
     pub epoch: u32,
     /// The creator's wall-clock time.
     pub created_at: WallTime,
-    /// The rules from the first entry on.
+    /// The initial rules.
     pub rules: Rules,
 }
 
@@ -251,14 +283,14 @@ mod tests {
 
     #[test]
     fn a_store_has_had_the_runs_before_the_present_one_and_no_others() {
-        // Its runs have the ids 101 to 112.
+        // The store's runs have the ids 101 to 112.
         let runs = (101..=112).fold(Runs::NONE, Runs::then);
         let lacks = |boot, id| runs.lack(12, Run { boot, id });
         for boot in 5..=12 {
             assert!(!lacks(boot, 100 + boot), "{boot}");
             assert!(lacks(boot, 1), "{boot}");
         }
-        assert!(lacks(13, 113), "one that is still to come");
-        assert!(!lacks(4, 104) && !lacks(4, 1), "too long ago to be known");
+        assert!(lacks(13, 113), "a future run");
+        assert!(!lacks(4, 104) && !lacks(4, 1), "too old to tell");
     }
 }

@@ -323,7 +323,8 @@ impl Creator {
             return Some(Waiting::Readers);
         }
         // The catalog may list a member whose registration has expired or is not in this quorum.
-        // The entry proves nothing, because it outlives its node and is not signed by a writer.
+        // The entry proves nothing, because it remains after its node fails and is not signed by a
+        // writer.
         if is_due && (!self.is_advertised || waited >= ADVERTISED_TIMEOUT) {
             let views = self.views.iter();
             let versions = views.filter_map(|(peer, view)| Some((*peer, view.version?)));

@@ -25,7 +25,7 @@ pub struct Config {
     pub list: Vec<ListEntry>,
     /// The minimum number of nodes in a quorum.
     pub expect: Option<u32>,
-    /// How long a registrar without stored state waits for members to reconnect.
+    /// The time that a registrar without stored state waits for members to reconnect.
     pub cold_wait: Duration,
     /// The value that replaces `cold_wait` if the node is listed by a DNS name.
     pub cold_wait_by_name: Duration,

@@ -10,7 +10,7 @@ use smalti_base::id::PeerId;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct List {
     pub(super) entries: Vec<Vec<Seat>>,
-    /// The node has lost its only bootstrap peer, and acts as a node without a list.
+    /// Whether the node has lost its only bootstrap peer, and acts as a node without a list.
     pub(super) is_fallback: bool,
 }
 
@@ -19,7 +19,7 @@ pub(super) struct List {
 pub(super) struct Seat {
     /// The node's id, unless no node answers at the address.
     pub(super) peer: Option<PeerId>,
-    /// The node has been unreachable for the failure timeout.
+    /// Whether the node has been unreachable for the failure timeout.
     pub(super) has_failed: bool,
 }
 

@@ -17,7 +17,8 @@ use super::registrar::Registrar;
 /// The resolution of the timeouts while a group waits or the registrar does not serve yet.
 const TICK: Duration = Duration::from_millis(250);
 
-/// A node's part in creating groups. See the [module documentation](super).
+/// The sans-IO state machine with which a node creates groups. See the [module
+/// documentation](super).
 #[derive(Debug)]
 pub struct Bootstrap {
     config: Config,
@@ -30,7 +31,7 @@ pub struct Bootstrap {
     groups: BTreeMap<GroupId, Creator>,
     /// The sequence of the last statement.
     sequence: u64,
-    /// The node has identified all nodes on its list once.
+    /// Whether the node has identified all nodes on its list at least once.
     knows_list: bool,
     is_dirty: bool,
     tick_at: Option<Instant>,
@@ -47,7 +48,7 @@ struct FirstSync {
     received: BTreeSet<PeerId>,
     is_complete: bool,
     has_majority: bool,
-    /// A table has come from a registrar that was serving.
+    /// Whether a table has been received from a registrar that was serving.
     is_warm: bool,
 }
 

@@ -19,7 +19,7 @@ pub struct Reply(pub(super) ToClient);
 /// The durable state of a registrar.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stored {
-    /// The registrar has completed its first sync and its cold wait.
+    /// Whether the registrar has completed its first sync and its cold wait.
     pub(super) is_serving: bool,
     pub(super) groups: Vec<(GroupId, Export)>,
 }
@@ -30,7 +30,7 @@ pub(super) enum ToRegistrar {
         incarnation: Incarnation,
         name: Option<Digest>,
         uptime: Duration,
-        /// The client's bootstrap list contains a DNS name.
+        /// Whether the client's bootstrap list contains a DNS name.
         by_name: bool,
     },
     Ping,
@@ -109,11 +109,11 @@ pub(super) struct View {
     pub(super) tombstones: Tombstones,
     /// Set if the registrar would accept an attempt with this version.
     pub(super) version: Option<u64>,
-    /// The registrar has accepted the client's attempt, or has stored its registration and knows of
-    /// no rival.
+    /// Whether the registrar has accepted the client's attempt, or has stored its registration and
+    /// knows of no rival.
     pub(super) is_accepted: bool,
     pub(super) obstacle: Option<Obstacle>,
-    /// A connected reader holds certified state.
+    /// Whether a connected reader holds certified state.
     pub(super) has_readers: bool,
 }
 
@@ -136,7 +136,7 @@ pub(super) enum Obstacle {
 pub(super) struct Export {
     pub(super) record: Option<Record>,
     pub(super) tombstones: Tombstones,
-    /// Each row with its node and the time since that node was last heard.
+    /// Each row with its node and the time since the last message from that node.
     pub(super) rows: Vec<(PeerId, Row, Duration)>,
 }
 

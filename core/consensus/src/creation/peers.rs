@@ -222,7 +222,8 @@ impl Peers {
         self.forget_addresses(peer, down);
     }
 
-    /// Forgets where `peer` has answered, because another node may have replaced it.
+    /// Forgets the addresses at which `peer` has answered, because another node may have replaced
+    /// it.
     fn forget_addresses(&mut self, peer: PeerId, down: Down) {
         let addresses = self.addresses.values_mut();
         for address in addresses.filter(|it| it.peer == Some(peer)) {

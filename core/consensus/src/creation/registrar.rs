@@ -38,7 +38,7 @@ struct Session {
 #[derive(Debug, Default)]
 struct Watch {
     is_accepted: bool,
-    /// The client's credential was verified on this link.
+    /// Whether the client's credential was verified on this link.
     is_writer: bool,
     sent: Option<View>,
 }
@@ -63,7 +63,7 @@ pub(super) struct Registrar {
     contended: BTreeSet<GroupId>,
     sweep_at: Instant,
     disk: Disk,
-    /// A client lists this node by a DNS name.
+    /// Whether a client lists this node by a DNS name.
     pub(super) is_listed_by_name: bool,
     pub(super) outputs: VecDeque<Output>,
 }

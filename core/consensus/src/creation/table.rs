@@ -35,13 +35,13 @@ impl Moment {
     }
 }
 
-/// A row, and what the registrar knows of its node.
+/// A row, and the registrar's liveness information about its node.
 #[derive(Debug)]
 pub(super) struct Slot {
     pub(super) row: Row,
-    /// When the node was last heard, or `None` while the session that sent the row is open.
+    /// The time of the node's last message, or `None` while the session that sent the row is open.
     pub(super) heard: Option<Moment>,
-    /// When the node's process started, unless the row was imported.
+    /// The start time of the node's process, unless the row was imported.
     pub(super) started: Option<Moment>,
 }
 
@@ -173,7 +173,8 @@ impl Entry {
         slots.any(|slot| slot.heard.is_none() && slot.row.claim == Claim::Certified)
     }
 
-    /// Returns the blocking rows. `silence` returns the time since a slot's node was last heard.
+    /// Returns the blocking rows. `silence` returns the time since the last message from a slot's
+    /// node.
     pub(super) fn export(&self, silence: impl Fn(&PeerId, &Slot) -> Duration) -> Export {
         let rows = self.slots.iter().filter(|(_, slot)| slot.row.blocks());
         let rows = rows.map(|(peer, slot)| (*peer, slot.row.clone(), silence(peer, slot)));

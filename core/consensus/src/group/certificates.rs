@@ -1,4 +1,4 @@
-//! Certificates of the log: those that a leader makes for members that may only read, and those that such a member keeps.
+//! Log certificates, which the leader issues to read-only members and those members store.
 
 use std::collections::BTreeMap;
 
@@ -7,25 +7,25 @@ use smalti_base::id::{Digest, PeerId};
 use crate::raft::Raft;
 use crate::{Certificate, Generation, Index, Position, Stretch};
 
-/// A member that may only read keeps so many certificates: the latest one for what it knows to be committed, and others for
-/// what it is about to have.
+/// The maximum number of certificates that a read-only member stores. One is the latest certificate
+/// at or below its commit index, and the others cover entries that it is about to receive.
 const KEPT_MAX: usize = 4;
 
-/// What a leader has found out of its log, and whom it has told.
+/// The leader's running digests of its log, and the certificates that it has sent.
 #[derive(Debug, Default)]
 pub(crate) struct Certifier {
     generation: Option<Generation>,
-    /// The last entry of all stretches.
+    /// The index of the last entry that all `stretches` cover.
     through: Index,
     stretches: Vec<Stretch>,
-    /// The snapshot that the last stretch begins with.
+    /// The snapshot at which the last log range starts.
     snapshot: Option<(Position, Digest)>,
-    /// The last certificate that each was sent.
+    /// The position of the last certificate that was sent to each reader.
     told: BTreeMap<PeerId, Position>,
 }
 
 impl Certifier {
-    /// Those of `readers` that are to be sent a certificate for `at`.
+    /// Returns the `readers` that need a certificate for `at`, and records it as sent to them.
     pub(super) fn due(
         &mut self,
         readers: &[PeerId],
@@ -34,19 +34,21 @@ impl Certifier {
     ) -> Vec<PeerId> {
         self.told.retain(|peer, _| readers.contains(peer));
         let mut due = readers.to_vec();
-        // It may have been lost on its way.
+        // Each heartbeat resends the certificate, because the previous one may have been lost.
         due.retain(|peer| is_heartbeat || self.told.get(peer) != Some(&at));
         self.told.extend(due.iter().map(|peer| (*peer, at)));
         due
     }
 
-    /// The snapshot at `position`, where its name is known already.
+    /// Returns the position and digest of the snapshot at `position`, if they are cached.
     pub(super) fn named(&self, position: Position) -> Option<(Position, Digest)> {
         self.snapshot.filter(|(of, _)| *of == position)
     }
 
-    /// The stretches of the log of `raft` that end at `at`, which is committed: from its beginning while that is kept, and
-    /// from `snapshot` on, the latest one. A member may have either.
+    /// Returns the digests of the log ranges that end at the committed index `at`.
+    ///
+    /// One range starts at the first entry, unless that entry has been compacted. The other range
+    /// starts at `snapshot`, which is the latest snapshot. A reader may store either range.
     pub(super) fn stretches(
         &mut self,
         raft: &Raft,
@@ -80,25 +82,25 @@ impl Certifier {
     }
 }
 
-/// Adds the entries of the log above `above` and up to `through` that belong to a stretch.
+/// Adds the log entries in `(above, through]` to `stretch`, skipping those before its start.
 fn extend(stretch: &mut Stretch, raft: &Raft, above: Index, through: Index) {
     for index in above.max(stretch.start()).next().0..=through.0 {
         match raft.log().entry(Index(index)) {
             Some(entry) => stretch.push(entry),
             None => debug_assert!(
                 false,
-                "entry {index} lies above a snapshot and is not there"
+                "entry {index} is above the snapshot but missing from the log"
             ),
         }
     }
 }
 
-/// The certificates that a member has which may only read, the latest one last.
+/// The certificates that a read-only member stores, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct Certificates(Vec<Certificate>);
 
 impl Certificates {
-    /// Keeps another one. The log is known to be committed up to `commit`.
+    /// Stores `certificate`. `commit` is the member's commit index.
     pub(super) fn keep(&mut self, certificate: Certificate, commit: Index) {
         let is_ours = |kept: &Certificate| kept.generation == certificate.generation;
         self.0.retain(is_ours);
@@ -108,18 +110,18 @@ impl Certificates {
         self.0.retain(|kept| kept.at != certificate.at);
         let usable = self.0.iter().rposition(|kept| kept.at.index <= commit);
         self.0.drain(..usable.unwrap_or(0));
-        // The first ones stay: where the log lags behind it comes to them first.
+        // Retain the oldest certificates, because a lagging log reaches them first.
         self.0.truncate(KEPT_MAX - 1);
         self.0.push(certificate);
     }
 
-    /// Whether there is one of this generation. All are of one.
+    /// Returns whether the stored certificates belong to `generation`, or `false` if there are
+    /// none. All stored certificates belong to the same generation.
     pub(super) fn are_of(&self, generation: Option<Generation>) -> bool {
         let of = self.0.last().map(|certificate| certificate.generation);
         of.is_some() && of == generation
     }
 
-    /// All of them, the latest one first.
     pub(super) fn latest_first(&self) -> impl Iterator<Item = &Certificate> {
         self.0.iter().rev()
     }

@@ -17,11 +17,11 @@ use crate::{
 /// The creation state of the current generation.
 #[derive(Debug, Default)]
 pub(crate) struct Creating {
-    /// The bootstrap quorum has confirmed the generation to this member.
+    /// Whether the bootstrap quorum has confirmed the generation to this member.
     is_confirmed: bool,
-    /// This member has created the generation to restore a backup.
+    /// Whether this member created the generation to restore a backup.
     is_restoring: bool,
-    /// This member has recovered the generation, which is not confirmed yet.
+    /// Whether this member has recovered the generation and still awaits its confirmation.
     is_recovery_pending: bool,
     /// The write that stores this member's generation.
     stored_by: WriteId,
@@ -58,7 +58,7 @@ impl Group {
             return;
         }
         let mut nonce = [0; 32];
-        // The same node can create the group again, and must not mistake delayed messages of the
+        // One node can create the group repeatedly, and must not mistake delayed messages of the
         // earlier generation for messages of the new one (schedule H1).
         if !mutant!(self.config, GenerationWithoutFreshBytes) {
             self.ctx.rng.fill_bytes(&mut nonce);

@@ -1,9 +1,12 @@
-//! The answers of a node that has left its group for good, to members that still wait for it.
+//! Answers members that still wait for a node that has permanently left its group.
 //!
-//! A voter that was cut off while the others left would wait for them for ever: nobody has told it that they never come back.
-//! It [asks them for a bond](crate::bonds::Input::Seek), and each answers as a new member would that has nothing:
-//! by that, all that it was before is over. It also names all that voted when it left. Others may have joined meanwhile,
-//! and have what was written since: the voter must hear of them, and not go on without them.
+//! A voter that was partitioned while the other members left has missed their leave messages, and
+//! would wait for them forever. The voter therefore [requests a bond](crate::bonds::Input::Seek)
+//! with them. Each departed node answers like a new member with an empty log, which proves that its
+//! earlier incarnations have ended.
+//!
+//! The answer also lists the voters at the time of the departure. Members that joined during the
+//! partition may store newer writes, so the voter must not recover without them.
 
 use std::collections::BTreeSet;
 
@@ -17,49 +20,53 @@ use crate::{
     Run, Runs, StorageClass, Terms,
 };
 
-/// A node that has left its group, and keeps nothing of it.
+/// A node that has left its group and stores none of the group's state.
 #[derive(Debug)]
 pub struct Former {
-    /// Not one that it had as a member.
+    /// A fresh incarnation, which the node never used as a member.
     me: Incarnation,
     terms: Terms,
     patience: Duration,
-    /// How far it knew the log to be committed.
+    /// The node's commit index when it left.
     commit: Index,
-    /// Its answer about any generation.
+    /// The node's answer to a recovery probe for any generation.
     remains: Remains,
 }
 
-/// A former member's answer to a message.
+/// A departed member's response to a message.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// This.
+    /// Send this message to the peer.
     Say(Box<Envelope>),
-    /// Nothing.
+    /// Do not reply.
     Nothing,
-    /// The sender needs no answers: its group goes on, or it belongs to none. The bond with it is to end.
+    /// End the bond. The sender needs no answers, because it has a leader or belongs to no
+    /// generation.
     Part,
 }
 
 impl Group {
-    /// The node as a former member, under this incarnation, which nobody has had; `None` where no member could wait for it.
+    /// Returns this node as a departed member, or `None` if no member could wait for it.
+    /// `incarnation` must never have been used.
     pub(super) fn former(&self, incarnation: Incarnation) -> Option<Former> {
         self.raft.generation()?;
-        // Nobody waits for a member that may only read.
+        // No member waits for a read-only member.
         if !self.raft.may_write() {
             return None;
         }
         let me = self.raft.me();
         let mut voters = self.raft.log().named_from(self.raft.commit());
         voters.retain(|it| it.peer != me.peer);
-        // A member that has joined since the asker was last here may have what was acknowledged meanwhile.
+        // A member that joined while the requester was away may store writes that were acknowledged
+        // in the meantime.
         voters.extend(self.writers().map(|(member, _)| member));
         if mutant!(self.config, FormerNamesNobody) {
             voters.clear();
         }
         let mut departed = BTreeSet::from([me]);
         if self.config.storage == StorageClass::Volatile {
-            // A member that says farewell forgets its store only afterwards. Where it has one, it speaks for itself once that is done.
+            // A member deletes its store only after it has sent its leave message. A durable member
+            // therefore reports its own departure, once the store is deleted.
             departed.extend(&self.ctx.departed);
         }
         Some(Former {
@@ -81,7 +88,7 @@ impl Group {
 }
 
 impl Former {
-    /// Answers a peer that takes this node for a member.
+    /// Handles a message from a peer that still considers this node a member.
     #[must_use]
     pub fn hear(&self, envelope: &Envelope) -> Reply {
         match &envelope.message {
@@ -101,7 +108,7 @@ impl Former {
         Message::Hello(Box::new(Hello {
             terms: self.terms,
             patience: self.patience,
-            // It is to be made no voter.
+            // The leader must not promote this node to a voter.
             preference: LeadershipPreference::Observer,
             intent: Intent::Leaving,
             ping: 1,

@@ -74,13 +74,13 @@ impl Group {
         self.event(Event::LeftGeneration(left));
     }
 
-    /// An incarnation that nobody has had before.
+    /// Generates a new random incarnation.
     pub(super) fn next_incarnation(&mut self) -> Incarnation {
         Incarnation::from_rng(&mut self.ctx.rng)
     }
 
-    /// Becomes another member, which has promised nothing, and has nothing but the snapshot of `manifest`. What the disk has
-    /// is the caller's.
+    /// Replaces the Raft state with that of a new member, which has cast no vote and stores only
+    /// `snapshot`. The caller must update the disk.
     fn become_another(
         &mut self,
         now: Instant,
@@ -101,8 +101,8 @@ impl Group {
         }
     }
 
-    /// Becomes a learner of another generation, with the snapshot of `manifest` as all that it has. The caller writes that,
-    /// and then the hard state, in one.
+    /// Joins another generation as a learner that stores only the snapshot of `manifest`. The
+    /// caller must persist the snapshot and then the hard state in a single write.
     pub(super) fn enter(
         &mut self,
         now: Instant,
@@ -119,7 +119,8 @@ impl Group {
         self.introduce_anew(now);
     }
 
-    /// The creation of a generation that goes on from `parent`, by this node alone, as its next member.
+    /// Returns the genesis entry of a generation that continues `parent`. Its only voter is this
+    /// node, in a new incarnation.
     pub(super) fn genesis_of_recovery(&mut self, parent: Generation) -> Genesis {
         let mut nonce = [0; 32];
         self.ctx.rng.fill_bytes(&mut nonce);

@@ -1,8 +1,8 @@
 //! Starts, shuts down and removes a member without endangering the quorum or the data.
 //!
 //! The member announces its [`Intent`] in its hello, and waits until the leader has changed the
-//! voters and cleared it. A member that never returns sends a farewell as its last message, so that
-//! no other member waits for its vote.
+//! voters and cleared it. A member that never returns sends a leave message last, so that no other
+//! member waits for its vote.
 
 use smalti_base::mutant;
 use smalti_base::time::Instant;
@@ -21,7 +21,7 @@ pub(crate) struct Departure {
     leave_by: Option<Instant>,
     /// The deadline of a shutdown. The member stops at the deadline.
     stop_by: Option<Instant>,
-    /// The member has left, and never returns.
+    /// Whether the member has left permanently.
     pub(super) is_complete: bool,
 }
 

@@ -1,4 +1,4 @@
-//! The machine: it owns the parts, and carries to each what concerns it.
+//! [`GroupMachine`], which owns the components of a member and routes each input to them.
 
 mod catching_up;
 mod commands;
@@ -42,18 +42,20 @@ use crate::{
     StopReason, StorageError, Version, WriteId,
 };
 
-/// Entries that a leader has not committed yet, at most: what comes above is left to be sent again.
+/// The maximum number of uncommitted entries on a leader. Further commands are dropped, and their
+/// senders retry them.
 const UNCOMMITTED_MAX: u64 = 65_536;
-/// Their bytes, at most, but for the last of them.
+/// The maximum total size of the uncommitted entries, in bytes. The last entry may exceed the
+/// limit.
 const UNCOMMITTED_BYTES_MAX: usize = 64 << 20;
-/// Full scans of the invariants run once in so many calls.
+/// The number of invariant checks between two full scans of the log.
 const FULL_CHECK_EVERY: u32 = 1_024;
 
-/// A member of a group.
+/// The sans-IO state machine of one group member.
 ///
-/// Driven like every [`Machine`], with one freedom more: a driver may hand over several inputs before it
-/// drains the outputs. What they have in common, one write and one append to each member, is then made
-/// once.
+/// A driver runs it like any other [`Machine`], but may also pass several inputs before it drains
+/// the outputs. Those inputs are then batched into one disk write and one append for each member.
+/// The processing of such a batch is called a *turn*.
 pub struct GroupMachine<S: StateMachine> {
     group: Group,
     replica: Replica<S>,
@@ -62,7 +64,7 @@ pub struct GroupMachine<S: StateMachine> {
     transfer: Option<TransferRequest>,
     asking: Asking,
     catch_up: Option<CatchUp>,
-    /// The snapshot of a generation that was recovered from ours, on its way.
+    /// The download of another generation's snapshot, if this member is switching generations.
     following: Option<Following>,
     certifier: Certifier,
     shelf: SnapshotShelf,
@@ -75,22 +77,25 @@ pub struct GroupMachine<S: StateMachine> {
     /// The state before any command, from a restart until the member is first ready.
     initial_state: Option<Vec<Bytes>>,
     is_deleted: bool,
-    /// What the log was cut for the last time by: the lowest index wanted, and the changes of the shelf.
+    /// The inputs of the last log compaction: the lowest index to retain, and the change counter of
+    /// the snapshot cache.
     compacted: (Index, u64),
     now: Instant,
-    /// Something was handled since the outputs were last drained.
+    /// Whether an input or a timeout was handled since the outputs were last drained.
     is_turn_open: bool,
     checks: Cell<u32>,
 }
 
 impl<S: StateMachine> GroupMachine<S> {
-    /// A member that starts at `now`, with what its store gave back; `rng` must not be one that an earlier
-    /// incarnation of it has had. `state` is the state before any command. `config` is expected to be
-    /// [valid](Config::validate).
+    /// Creates a member that starts at `now` from the `recovered` contents of its store.
+    ///
+    /// `state` is the application's state before any command. `rng` must differ from the generator
+    /// of every earlier incarnation, and `config` must be [valid](Config::validate).
     ///
     /// # Errors
-    /// Where what was recovered is not of this state machine, or is of a later version of the library, or the log does not go on from
-    /// the snapshot.
+    ///
+    /// Returns an error if the recovered data belongs to another state machine, was written by a
+    /// later version of the library, or has a log that does not continue from its snapshot.
     pub fn new(
         now: Instant,
         identity: Identity,
@@ -102,11 +107,12 @@ impl<S: StateMachine> GroupMachine<S> {
         Self::of_release(RULES_RELEASE, now, identity, config, recovered, state, rng)
     }
 
-    /// The same as an earlier or a later version of the library does it, which [knows the rules](crate::Rules) up
-    /// to release `knows`. For tests of upgrades.
+    /// Creates a member that emulates a library version which supports the [rules](crate::Rules) up
+    /// to release `knows`. Upgrade tests use this constructor.
     ///
     /// # Errors
-    /// As [`new`](Self::new).
+    ///
+    /// Fails under the same conditions as [`new`](Self::new).
     pub fn of_release(
         knows: u16,
         now: Instant,
@@ -172,29 +178,34 @@ impl<S: StateMachine> GroupMachine<S> {
         })
     }
 
-    /// The same as a member that may only read: it observes, and never votes, creates the group or writes, whatever its store says of it.
-    /// For groups in which writers prove themselves, where the others would not listen to it.
+    /// Makes this member read-only. The member is an observer that never votes, creates the group
+    /// or writes, regardless of its stored state.
+    ///
+    /// Use this if the group requires a write key that the member lacks. The other members would
+    /// reject its votes and writes.
     #[must_use]
     pub fn reading_only(mut self) -> Self {
         self.group.raft.only_read();
         self
     }
 
-    /// The same as a member that knows this key: members that may only read keep the state for it, should all writers be gone,
-    /// and it knows by the key that what they give back is the state of the group.
+    /// Sets the group's write key.
+    ///
+    /// Read-only members retain the state in case all writers fail. With the key, this member
+    /// certifies that state as a leader, and verifies it before restoring the group from it.
     #[must_use]
     pub fn writing_with(mut self, key: WriteKey) -> Self {
         self.group.write_key = Some(key);
         self
     }
 
-    /// The run of this member.
+    /// Returns the current run of this member.
     #[must_use]
     pub const fn run(&self) -> Run {
         self.group.raft.run()
     }
 
-    /// Where the member stands.
+    /// Returns the status of this member.
     #[must_use]
     pub fn status(&self) -> Status<'_> {
         let (group, raft) = (&self.group, &self.group.raft);
@@ -223,31 +234,34 @@ impl<S: StateMachine> GroupMachine<S> {
         }
     }
 
-    /// The state, as far as it is [applied](Status::applied).
+    /// Returns the application's state at the [applied index](Status::applied).
     #[must_use]
     pub const fn state(&self) -> &S {
         self.replica.state()
     }
 
-    /// How the member runs.
+    /// Returns the configuration of this member.
     pub const fn config(&self) -> &Config {
         &self.group.config
     }
 
-    /// The node as a former member, once it has left for good; `None` where no member could wait for it. The machine must not
-    /// be driven on, and nothing that it has stored may ever come back. `incarnation` is one that nobody has had.
+    /// Returns this node as a departed member once it has left permanently, or `None` if no member
+    /// could wait for it.
+    ///
+    /// The caller must not drive this state machine afterwards, and its stored state must never be
+    /// used again. `incarnation` must never have been used.
     #[must_use]
     pub fn former(&self, incarnation: Incarnation) -> Option<Former> {
         self.group.former(incarnation)
     }
 
-    /// The entry at `index`, if it is kept.
+    /// Returns the log entry at `index`, or `None` if the log does not contain it.
     #[must_use]
     pub fn entry(&self, index: Index) -> Option<&Entry> {
         self.group.raft.log().entry(index)
     }
 
-    /// The state has come to what a read must see.
+    /// Completes a read whose read index has been applied.
     fn answer(&mut self, asker: Asker, applied: Index) {
         let Some(generation) = self.group.raft.generation() else {
             return;
@@ -270,8 +284,8 @@ impl<S: StateMachine> GroupMachine<S> {
             }
             Asker::Other(member, round) => {
                 if let Some(summary) = self.replica.summary().map(Box::new) {
-                    let answer = Message::Merge(Merge::Summary { round, summary });
-                    self.group.send_to(member, answer);
+                    let reply = Message::Merge(Merge::Summary { round, summary });
+                    self.group.send_to(member, reply);
                 }
             }
         }
@@ -289,9 +303,9 @@ impl<S: StateMachine> GroupMachine<S> {
         entries >= UNCOMMITTED_MAX || bytes >= UNCOMMITTED_BYTES_MAX
     }
 
-    // ---- The turn ----
+    // ---- Turns ----
 
-    /// Does what all that was handled since the last turn calls for.
+    /// Processes the effects of all inputs and timeouts since the last turn.
     fn turn(&mut self) {
         let now = self.now;
         if self.group.is_stopped() {
@@ -308,7 +322,7 @@ impl<S: StateMachine> GroupMachine<S> {
         self.group.log_confirmation();
         self.go_on_recovering(now);
         if self.group.role() == Role::Leader {
-            // A leader has all that was committed.
+            // A leader has all committed entries.
             self.catch_up = None;
         }
         self.go_on_catching_up(now);
@@ -322,7 +336,8 @@ impl<S: StateMachine> GroupMachine<S> {
                 self.end_all();
                 return;
             }
-            // Where a change leaves one voter, no answer would come to have it committed.
+            // If a configuration change leaves a single voter, no append response arrives to
+            // trigger the commit. Repeat until no entry is appended.
             if self.group.raft.last() == last {
                 break;
             }
@@ -360,7 +375,7 @@ impl<S: StateMachine> GroupMachine<S> {
             self.note_standing(now);
             self.note_conflict();
             self.hand_over_calls(now);
-            // With a single voter in memory, what was just appended is committed.
+            // A single in-memory voter commits an entry as soon as it appends the entry.
             let before = self.group.raft.commit();
             self.group.raft.advance_commit(&self.group.ctx, now);
             if self.group.raft.commit() == before {
@@ -369,7 +384,7 @@ impl<S: StateMachine> GroupMachine<S> {
         }
     }
 
-    /// Whether nothing but Raft's rules would want the leader to go on.
+    /// Returns whether the leader has no work outside Raft that prevents quiescence.
     fn may_sleep(&self) -> bool {
         self.group.takes_commands()
             && self.replica.applied().index == self.group.raft.commit()
@@ -384,7 +399,7 @@ impl<S: StateMachine> GroupMachine<S> {
         let mut next = before.next();
         while next <= self.group.raft.commit() {
             let Some(entry) = self.group.raft.log().entry(next) else {
-                debug_assert!(false, "entry {next} is committed and not there");
+                debug_assert!(false, "committed entry {next} is missing from the log");
                 break;
             };
             if let Some(difference) = self.group.own.difference_from(entry) {
@@ -407,7 +422,7 @@ impl<S: StateMachine> GroupMachine<S> {
     }
 
     fn note_standing(&mut self, now: Instant) {
-        // What was applied is of the generation before where it was left since.
+        // If the member has just left its generation, the replica still belongs to the old one.
         if self.replica.generation() == self.group.raft.generation() {
             self.group.rules = Some(self.replica.rules());
             let come = (self.replica.applied().index, self.replica.commands());
@@ -415,9 +430,9 @@ impl<S: StateMachine> GroupMachine<S> {
         }
     }
 
-    /// Hands this node's commands to the leader, which it may be itself.
+    /// Submits this node's commands to the leader, which may be this member.
     fn hand_over_calls(&mut self, now: Instant) {
-        // Nobody would open a session for it.
+        // No leader opens a session for a read-only member.
         if !self.group.raft.may_write() {
             return;
         }
@@ -463,11 +478,14 @@ impl<S: StateMachine> GroupMachine<S> {
         }
     }
 
-    /// The member that the session is to be opened for. Where our store was rolled back, the sessions know of a run of ours that is later
-    /// than the present one by its number, and none is opened for one that comes before it: it is called the next after
-    /// that one (schedule H26).
+    /// Returns the owner for which to open a session.
     ///
-    /// In sessions alone: that our run has a lower number is how others know that we have forgotten what we promised.
+    /// If the local store was rolled back, the session table may contain a run of this member with
+    /// a higher boot number than the current run. No session is opened for an earlier run, so the
+    /// owner takes the next boot number after the recorded one (schedule H26).
+    ///
+    /// Only sessions use the adjusted number. Other members detect from the lower, real number that
+    /// this member has forgotten its votes and acknowledgements.
     fn follow_former_runs(&mut self) -> Owner {
         let owner = self.client.owner();
         let Some(boot) = self.replica.sessions().boot_after(owner) else {
@@ -504,7 +522,8 @@ impl<S: StateMachine> GroupMachine<S> {
             self.asking.answered(id, index);
         }
         let applied = self.replica.applied().index;
-        // Another generation may go on by now, whose commands are not in this state.
+        // If this generation is sealed, another one may have committed commands that this state
+        // lacks.
         if self.group.standing.is_open() || mutant!(self.group.config, ReadWhileSealed) {
             while let Some(reader) = self.asking.poll_ready(applied) {
                 self.answer(reader, applied);
@@ -519,7 +538,7 @@ impl<S: StateMachine> GroupMachine<S> {
             member: self.group.raft.me(),
             run: self.group.raft.run(),
         };
-        // Its run may have another number there.
+        // Compare only the member, because its session may use an adjusted boot number.
         if self.client.owner().member == owner.member {
             return;
         }
@@ -529,7 +548,7 @@ impl<S: StateMachine> GroupMachine<S> {
         self.forget_transfers();
     }
 
-    /// What was fetched, served and saved of a generation means nothing in the next.
+    /// Discards the downloads and the cached and saved snapshots of the previous generation.
     fn forget_transfers(&mut self) {
         self.catch_up = None;
         self.following = None;
@@ -538,7 +557,7 @@ impl<S: StateMachine> GroupMachine<S> {
         self.saving = Saving::new(self.group.config.storage, Index::ZERO);
     }
 
-    /// All that waits ends with the machine.
+    /// Fails all pending calls and reads, because the member has stopped.
     fn end_all(&mut self) {
         self.client.stop();
         self.complete_calls();
@@ -581,7 +600,7 @@ impl<S: StateMachine> GroupMachine<S> {
         self.group.note_leader(now);
     }
 
-    /// Wakes this member where it leads and something happens.
+    /// Wakes a quiescent leader if `input` requires work.
     fn note_input(&mut self, now: Instant, input: &Input) {
         let (raft, ctx) = (&mut self.group.raft, &mut self.group.ctx);
         let wakes = match input {
@@ -592,8 +611,11 @@ impl<S: StateMachine> GroupMachine<S> {
         raft.note_input(ctx, now, wakes);
     }
 
-    /// A write has failed. What the disk holds of it is unknown, and a second try that succeeds says
-    /// nothing of the first: nothing is promised any more until the node is started again.
+    /// Stops the member after a failed write.
+    ///
+    /// The contents of the disk are now unknown, and a successful retry would not prove that the
+    /// first write is durable. The member must not vote or acknowledge entries until the node
+    /// restarts.
     fn persist_failed(&mut self, error: StorageError) {
         let ctx = &mut self.group.ctx;
         if mutant!(self.group.config, FailedSyncRetried) {
@@ -713,13 +735,13 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
             (self.client.poll_timeout(), "calls"),
             (self.asking.poll_timeout(), "reads"),
             (self.transfer.map(|it| it.until), "transfer result"),
-            (self.shelf.poll_timeout(), "snapshot shelf"),
+            (self.shelf.poll_timeout(), "snapshot cache"),
             (
                 self.catch_up.as_ref().and_then(CatchUp::poll_timeout),
                 "catch-up",
             ),
             match &self.following {
-                Some(following) => (following.poll_timeout(), "state of another generation"),
+                Some(following) => (following.poll_timeout(), "generation switch"),
                 None => (self.group.destination_due_at(), "merging"),
             },
         ];
@@ -744,11 +766,11 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
         let checks = self.checks.get().wrapping_add(1);
         self.checks.set(checks);
         self.group.check(checks.is_multiple_of(FULL_CHECK_EVERY));
-        // What was left since the last turn is forgotten in the next one.
+        // After the member leaves a generation, the replica is reset only in the next turn.
         let is_left = self.group.raft.generation().is_none();
         assert!(
             self.replica.applied().index <= self.group.raft.commit() || is_left,
-            "only what is committed is applied"
+            "the applied index exceeds the commit index"
         );
     }
 }

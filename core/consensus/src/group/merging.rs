@@ -19,7 +19,7 @@ const REOPEN_PATIENCE: u32 = 4;
 const ESTABLISHED_VOTERS: usize = 3;
 const ESTABLISHED_AFTER: Duration = Duration::from_secs(600);
 
-/// A member of another generation that is asked for its state, so that this member can go over with that.
+/// The generation to which this member switches, and the member that provides its snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Destination {
     pub(crate) source: Member,
@@ -27,29 +27,29 @@ pub(crate) struct Destination {
     pub(crate) why: Why,
 }
 
-/// Why a member leaves its generation for another one.
+/// The reason why a member switches to another generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(
     clippy::large_enum_variant,
     reason = "a member has at most one destination"
 )]
 pub(crate) enum Why {
-    /// The other one continues it.
+    /// The other generation was recovered from this one.
     Continued,
-    /// It has ended.
+    /// This generation has been sealed.
     Ended(Seal),
-    /// This member only reads, and all that may write are in the other one.
+    /// This member is read-only, and all connected writers are in the other generation.
     Deserted,
 }
 
 impl Group {
-    /// Whether the generation goes on, as far as its log is applied here.
+    /// Returns whether the generation is open according to the applied log.
     pub(super) const fn is_open(&self) -> bool {
         self.standing.is_open()
     }
 
-    /// Returns whether this member leads, and has applied every change of the standing that it or
-    /// an earlier leader has appended.
+    /// Returns whether this member leads, and has applied every change of the generation's status
+    /// that it or an earlier leader has appended.
     pub(super) fn may_propose(&self) -> bool {
         let leading = self.raft.leading();
         leading.is_some_and(|leading| leading.transfer.is_none())
@@ -57,7 +57,7 @@ impl Group {
             && self.merging.proposed <= self.applied
     }
 
-    /// Appends an entry that changes the standing.
+    /// Appends an entry that changes the generation's status.
     pub(super) fn propose(&mut self, now: Instant, payload: Payload) {
         self.raft.note_input(&self.ctx, now, true);
         self.merging.proposed = self.append_own(payload);
@@ -70,7 +70,7 @@ impl Group {
 
     // ---- The leader ----
 
-    /// Compares this generation with others and updates its standing. Runs at each heartbeat.
+    /// Compares this generation with others and updates its status. Runs at each heartbeat.
     pub(super) fn go_on_merging(&mut self, now: Instant) {
         if !self.may_propose() {
             return;
@@ -110,7 +110,7 @@ impl Group {
         }
     }
 
-    /// The members of other generations that may write, by generation.
+    /// Returns the connected writers of other generations, sorted by generation.
     fn members_elsewhere(&self) -> Vec<(Generation, Member)> {
         let peers = self.ctx.peers.iter();
         let elsewhere = peers.filter_map(|(id, peer)| {
@@ -174,9 +174,9 @@ impl Group {
         }
     }
 
-    // ---- The members of a generation that has ended ----
+    // ---- Members of a sealed generation ----
 
-    /// `peer` was a member of our generation and has left it under `seal`, which was committed.
+    /// Records that `peer` has left this member's generation under the committed `seal`.
     pub(super) fn on_seal_told(&mut self, peer: PeerId, seal: Seal) {
         if self.raft.generation() != Some(seal.generation()) {
             return;
@@ -187,8 +187,8 @@ impl Group {
         self.raft.note_committed(seal.at);
     }
 
-    /// The seal under which this member may leave its generation: one that is applied here, or that a member has told it of
-    /// that has left.
+    /// Returns the seal that allows this member to leave its generation. The seal was either
+    /// applied locally or reported by a member that has left.
     pub(super) fn seal_to_leave_by(&self, now: Instant) -> Option<Seal> {
         let ours = self.raft.generation()?;
         if mutant!(self.config, LeavesBeforeCommit) {
@@ -197,7 +197,7 @@ impl Group {
         if let Some(seal) = self.standing.seal() {
             return self.is_final(seal).then_some(*seal);
         }
-        // A member that hears a leader learns from its log what has become of the generation.
+        // A member with an active leader learns the status of the generation from the log.
         if self.raft.hears_leader(now) {
             return None;
         }
@@ -207,11 +207,14 @@ impl Group {
         self.is_final(&latest).then_some(latest)
     }
 
-    /// Whether this member can leave by `seal` although the generation may have been reopened since.
+    /// Returns whether this member may leave under `seal`, although the generation may have been
+    /// reopened since.
     ///
-    /// It cannot once its log has the entry that reopens it, committed or not: it has acknowledged that, and may be what a
-    /// majority needs that has acknowledged commands since. But where so many have left by the seal that the others are no
-    /// majority, that entry was never committed.
+    /// The member must stay once its log contains the entry that reopens the generation, even if
+    /// that entry is uncommitted. The member has acknowledged the entry, and may belong to a quorum
+    /// that has acknowledged later commands. The exception is if so many voters have left under the
+    /// seal that the remaining ones form no quorum, which proves that the entry was never
+    /// committed.
     fn is_final(&self, seal: &Seal) -> bool {
         let reopens = |index| {
             let payload = self
@@ -238,7 +241,8 @@ impl Group {
         !configuration.is_quorum(|voter| !has_left(voter))
     }
 
-    /// For a deliberate bug: the seal that the log comes to if all of it is committed.
+    /// Returns the seal that would result if the whole log were committed. Only a deliberate bug
+    /// uses this.
     fn foreseen_seal(&self, ours: Generation) -> Option<Seal> {
         let mut standing = self.standing.clone();
         for entry in self.unapplied_entries() {
@@ -247,14 +251,16 @@ impl Group {
         standing.seal().copied()
     }
 
-    /// The next member to ask for its state, where this one is to leave its generation because that has ended.
+    /// Returns the next member from which to request a snapshot, if this member must leave its
+    /// sealed generation.
     pub(super) fn next_destination(&mut self, now: Instant) -> Option<Destination> {
         if now < self.merging.attempt_at {
             return None;
         }
         self.merging.attempt_at = now + self.config.heartbeat_interval;
         let seal = self.seal_to_leave_by(now)?;
-        // The others are to hear of the seal. They would also hear of it from those that have left, but later.
+        // Wait until the followers know that the seal is committed. They would also learn this from
+        // the members that have left, but later.
         let patience = self.merging.sealed_at + self.config.election_timeout;
         if now < patience && !self.have_all_heard(seal.at) {
             return None;
@@ -273,7 +279,8 @@ impl Group {
         })
     }
 
-    /// Whether there is nobody who would not hear from this member that the entry at `at` is committed.
+    /// Returns whether all connected members have been notified that the entry at `at` is
+    /// committed. Always returns `true` on a member that does not lead.
     fn have_all_heard(&self, at: Position) -> bool {
         let Some(leading) = self.raft.leading() else {
             return true;
@@ -285,7 +292,8 @@ impl Group {
         })
     }
 
-    /// When this member asks next for the state of another generation, where its own has ended.
+    /// Returns when this member next requests another generation's snapshot, if its own generation
+    /// is sealed.
     pub(super) fn destination_due_at(&self) -> Option<Instant> {
         let is_left_behind = || {
             self.raft.leader().is_none() && self.contacts.values().any(|it| it.left_by.is_some())
@@ -294,7 +302,8 @@ impl Group {
         waits.then_some(self.merging.attempt_at)
     }
 
-    /// When a generation that has ended is taken to be left alone: no other one takes its members in.
+    /// Returns when a sealed generation counts as abandoned, because no other generation accepts
+    /// its members.
     pub(super) fn left_alone_at(&self) -> Instant {
         if self.standing.seal().is_none() {
             return Instant::ZERO;

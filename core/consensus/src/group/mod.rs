@@ -1,29 +1,32 @@
-//! A node in its group: which generation it belongs to, and the machine that runs it.
+//! A node's membership in a group, across the group's generations.
 //!
-//! A group is formed, meets another generation of itself, or loses its quorum. Each time its members go over to another
-//! generation, with a log and voters of its own. A node is another member there: it has promised nothing.
+//! A new generation starts when a group is created or recovers from quorum loss. Members also
+//! switch generations when two generations of one group meet. Each generation has its own log and
+//! voters. A node enters each generation as a new member, which has cast no vote and acknowledged
+//! no entry.
 //!
-//! | what | where |
+//! | Subject | Module |
 //! | --- | --- |
-//! | creating a generation | `creating` |
-//! | joining and leaving generations | `forming` |
-//! | two generations that meet become one | `merging` |
-//! | conflicts that need an operator | `conflicts` |
-//! | going on after the quorum is lost | `recovery`, and by what: `survey` |
-//! | recognizing a restarted node by its name | `successors` |
-//! | who a peer is, and who it was | `peers` |
-//! | getting back what members have kept that may only read | `regaining`, by `certificates` |
-//! | leaving for good | `leaving`, and what the node answers from then on: `former` |
-//! | whether a node may be stopped now | `stopping` |
-//! | options that members must share | `terms` |
-//! | the command types of the other members | `schemas` |
-//! | detecting diverged replicas | `divergence` |
-//! | readiness, shutdown, and delayed events | `readiness`, `shutdown`, `held_events` |
-//! | strong reads of this node | `reads` |
-//! | reaching a leader that is not connected | `relay` |
-//! | the way of a message, and what is done each turn | `machine` |
+//! | Creating a generation | `creating` |
+//! | Joining and leaving generations | `forming` |
+//! | Merging two generations | `merging` |
+//! | Conflicts that need an operator | `conflicts` |
+//! | Recovering from quorum loss | `recovery`, `recovery_probe` |
+//! | Recognizing a restarted node by its name | `successors` |
+//! | The hello handshake and rollback detection | `peers` |
+//! | Restoring the state from read-only members | `observer_restore`, `certificates` |
+//! | Leaving permanently, and answering afterwards | `leaving`, `departed` |
+//! | Permission to stop during a rolling restart | `stopping` |
+//! | Options that members must share | `shared_options` |
+//! | The command types of the other members | `schemas` |
+//! | Detecting diverged replicas | `divergence` |
+//! | Readiness and delayed events | `readiness`, `held_events` |
+//! | Strong reads of this node | `reads` |
+//! | Reaching a leader through another member | `relay` |
+//! | Message routing and the work of each turn | `machine` |
 //!
-//! `state` has what these share. Agreement within a generation is [`raft`](super::raft)'s.
+//! `state` defines the state that these modules share. [`raft`](super::raft) implements consensus
+//! within one generation.
 
 mod certificates;
 mod conflicts;

@@ -1,4 +1,7 @@
-//! Members say to each other who they are, and take note of it.
+//! The hello handshake, in which members exchange their identity, run and generation.
+//!
+//! A member numbers the versions of its hello (`ping`), and a peer acknowledges the highest number
+//! that it has received (`pong`).
 
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
@@ -8,22 +11,23 @@ use super::state::{Contact, Group};
 use crate::raft::Peer;
 use crate::{Envelope, Generation, Hello, Member, Message, Run, TIME_MAX};
 
-/// A hello that has come, with what all that looks at it has to know.
+/// A received hello and the context that is needed to process it.
 struct Heard<'a> {
     sender: Member,
     run: Run,
     generation: Option<Generation>,
     hello: &'a Hello,
-    /// The greatest number of ours that the sender had heard from this member, in its present incarnation.
+    /// The highest hello number of this member's current incarnation that the sender has
+    /// acknowledged.
     pong: u64,
-    /// It was said to an earlier incarnation of ours.
+    /// Whether the hello was addressed to an earlier incarnation of this member.
     is_for_another: bool,
-    /// Anything may rest on what the sender has promised.
+    /// Whether safety may depend on the sender's votes and acknowledgements.
     promises: bool,
 }
 
 impl Contact {
-    /// Whether the peer is known to have heard what we are under this number of ours.
+    /// Returns whether the peer has acknowledged this member's hello with the number `ping`.
     pub(super) const fn has_heard(&self, ping: u64) -> bool {
         self.ping > 0 && self.pong >= ping
     }
@@ -58,13 +62,14 @@ impl Group {
         }
     }
 
-    /// Whether a message is of the sender's present run and for this member.
+    /// Returns whether a message comes from the sender's current run and is addressed to this
+    /// incarnation.
     pub(super) fn is_current(&mut self, now: Instant, id: PeerId, envelope: &Envelope) -> bool {
         let sender = Member {
             peer: id,
             incarnation: envelope.from,
         };
-        // That incarnation is over: what it has said is late.
+        // The incarnation has ended, so the message is stale.
         if self.recovering.is_gone(&sender) {
             return false;
         }
@@ -73,20 +78,20 @@ impl Group {
             return false;
         };
         peer.heard_at = now;
-        // Votes and acknowledgements are promises of one incarnation. Another has forgotten what this one knew,
-        // and knows nothing of what this one promised.
+        // Votes and acknowledgements are valid only for one incarnation. A later incarnation has
+        // lost the log and the votes of an earlier one.
         let is_known = peer.incarnation == Some(envelope.from) && peer.run == envelope.run;
         let is_for_us = envelope.to == Some(self.raft.me().incarnation);
         if !(is_known && is_for_us) && contact.hello_at == Instant::FAR_FUTURE {
-            // One of us takes the other for somebody that it no longer is.
+            // One side has an outdated identity of the other, so repeat the handshake.
             contact.hello_at = now;
         }
         (is_known && is_for_us) || mutant!(self.config, IncarnationIgnored)
     }
 
-    // ---- What is said ----
+    // ---- Sending hellos ----
 
-    /// The member has become something else: all are told.
+    /// Schedules a new hello to all peers, because the contents of the hello have changed.
     pub(super) fn introduce_anew(&mut self, now: Instant) {
         self.ping += 1;
         for contact in self.contacts.values_mut() {
@@ -94,7 +99,7 @@ impl Group {
         }
     }
 
-    /// Tells all voters who we are, though they know it. A leader that sleeps wakes by it.
+    /// Resends the current hello to all voters, which wakes a quiescent leader.
     pub(super) fn greet_voters(&mut self, now: Instant) {
         for voter in &self.raft.configuration().voters {
             if let Some(contact) = self.contacts.get_mut(&voter.peer) {
@@ -103,7 +108,7 @@ impl Group {
         }
     }
 
-    /// Tells those who we are that have not heard it.
+    /// Sends the hellos that are due, and schedules a retry for each unacknowledged one.
     pub(super) fn introduce(&mut self, now: Instant) {
         let ping = self.ping;
         let retry = self.config.heartbeat_interval;
@@ -130,12 +135,13 @@ impl Group {
             return;
         };
         let envelope = self.hello_to(now, peer, contact);
-        // The generation is a promise: this incarnation takes part in forming no other.
+        // The hello must wait for the disk, because it promises that this incarnation helps to form
+        // no other generation.
         let outputs = &mut self.ctx.outputs;
         self.ctx.disk.send_durably(id, envelope, outputs);
     }
 
-    /// Who this member is, as a peer is told of which so much is known.
+    /// Builds this member's hello for the given peer.
     pub(super) fn hello_to(&self, now: Instant, peer: &Peer, contact: &Contact) -> Envelope {
         let raft = &self.raft;
         let hello = Hello {
@@ -165,9 +171,10 @@ impl Group {
         }
     }
 
-    // ---- What is heard ----
+    // ---- Receiving hellos ----
 
-    /// A member of the generation has said whether it has a leader. Where it has lost one that sleeps, a member without a vote can do nothing else about it.
+    /// Probes a quiescent leader if the sender of `hello` reports that it has no leader. A
+    /// non-voter has no other means to report the loss of a quiescent leader.
     pub(super) fn hear_whether_led(
         &mut self,
         now: Instant,
@@ -176,14 +183,14 @@ impl Group {
         hello: &Hello,
     ) {
         let peer = self.ctx.peers.get(&from.peer);
-        // Nobody who may only read says anything of leaders.
+        // Reports about the leader are not accepted from read-only members.
         let is_told = peer.is_some_and(|peer| peer.may_write) && hello.leader.is_none();
         if is_told && generation == self.raft.generation() && self.raft.follows_a_sleeper() {
             self.doubt_sleeper(now);
         }
     }
 
-    /// Takes note of who the peer says it is. `false` where that is old news.
+    /// Handles a peer's hello. Returns `false` if the hello is stale or cannot be verified yet.
     pub(super) fn on_hello(
         &mut self,
         now: Instant,
@@ -208,7 +215,8 @@ impl Group {
         }
         let is_certain = self.note_member(now, &heard, is_new_run);
         if is_rolled_back || is_certain {
-            // Beyond the term of the leader that has found it out: what the store has forgotten it has forgotten for all.
+            // The record outlasts the term of the leader that detected the rollback, because the
+            // lost data affects every later leader too.
             self.raft.note_rolled_back(heard.sender);
         }
         let is_own = heard.generation.is_some() && heard.generation == self.raft.generation();
@@ -242,7 +250,8 @@ impl Group {
         }
     }
 
-    /// Forgets the runs of those that vote no longer and are not there: nothing rests on what they have promised.
+    /// Forgets the runs of disconnected members that no longer vote. Safety does not depend on
+    /// their votes or acknowledgements.
     fn forget_former_voters(&mut self) {
         self.raft.forget_former_voters();
         let log = self.raft.log();
@@ -254,7 +263,9 @@ impl Group {
         }
     }
 
-    /// Whether a hello is from before what the peer has said since; or, where it cannot be, of a store that was rolled back.
+    /// Returns whether a hello is older than one that was already received from the peer. If a
+    /// hello from an earlier run cannot be a delayed message, a leader records that the peer's
+    /// store was rolled back.
     fn is_late(&mut self, now: Instant, heard: &Heard<'_>) -> bool {
         let sender = heard.sender;
         let (Some(peer), Some(contact)) = (
@@ -265,7 +276,8 @@ impl Group {
         };
         let is_same = peer.incarnation == Some(sender.incarnation);
         if is_same && heard.run.is_rolled_back_from(peer.run) {
-            // From before the restart, unless it answers what was asked after it: then the store was rolled back.
+            // The hello predates the restart, unless it acknowledges a hello that was sent after
+            // the restart. In that case, the store was rolled back.
             if heard.pong < contact.booted_at_ping {
                 if heard.promises && self.ping < contact.booted_at_ping {
                     self.introduce_anew(now);
@@ -277,7 +289,7 @@ impl Group {
             return true;
         }
         if heard.is_for_another {
-            // It takes us for somebody that we no longer are.
+            // The peer knows only an earlier incarnation of this member.
             contact.hello_at = now;
         }
         let is_late = is_same && heard.run == peer.run && heard.hello.ping < contact.ping;
@@ -287,7 +299,8 @@ impl Group {
         is_late
     }
 
-    /// Whether the store of the sender was rolled back while it was not connected; `None` where that is to be found out first.
+    /// Returns whether the sender's store was rolled back while the sender was disconnected, or
+    /// `None` if another round of hellos must decide this first.
     fn is_rolled_back_since(&mut self, now: Instant, heard: &Heard<'_>) -> Option<bool> {
         let sender = heard.sender;
         let peer = self.ctx.peers.get(&sender.peer)?;
@@ -295,7 +308,8 @@ impl Group {
         if peer.incarnation != Some(sender.incarnation) || peer.run != heard.run {
             contact.pong = 0;
         }
-        // By its number a run may follow another that its store never had: it was rolled back, and opened again and again since.
+        // Boot numbers alone are not enough. A store that was rolled back and then opened
+        // repeatedly reaches a higher number than a run that it never recorded.
         let lacks = |before: &Run| {
             if mutant!(self.config, RunsByNumberAlone) {
                 heard.run.is_rolled_back_from(*before)
@@ -306,8 +320,8 @@ impl Group {
         if !self.runs.get(&sender).is_some_and(lacks) {
             return Some(false);
         }
-        // It may be from before its last start, and late. Only what answers a question asked from now on was
-        // surely said by its store as it is.
+        // The hello may be a delayed message from before the peer's last start. Only the
+        // acknowledgement of a hello sent from now on certainly reflects the peer's current store.
         match contact.doubted_at_ping {
             None => {
                 contact.doubted_at_ping = Some(self.ping + 1);
@@ -318,8 +332,8 @@ impl Group {
         }
     }
 
-    /// Takes note of what the sender says of itself, and sees to it that it hears of us. Whether it was started since the
-    /// last hello.
+    /// Records the contents of a hello, and schedules a reply if one is needed. Returns whether the
+    /// sender has restarted since its last hello.
     fn note_hello(&mut self, now: Instant, heard: &Heard<'_>) -> bool {
         let (sender, hello) = (heard.sender, heard.hello);
         let our_ping = self.ping;
@@ -355,22 +369,25 @@ impl Group {
         contact.winner = hello.winner;
         contact.ping = hello.ping;
         contact.pong = contact.pong.max(heard.pong);
-        // It says the same once more: then our answer was lost. Without this nobody would ever answer a member that has
-        // become another one, but has heard all that we have to say before.
+        // A repeated hello means that the reply was lost. Without this check, a member would never
+        // get a reply if it has changed its incarnation but had already acknowledged the latest
+        // hello.
         let repeats = !is_new && hello.awaits_answer && hello.pong == contact.answered;
         contact.answered = hello.pong;
-        // Or it may have heard us over an earlier connection, and forgotten.
+        // The peer may also have received the hello on an earlier connection and forgotten it.
         let has_forgotten = heard.pong < our_ping;
         let is_silent = contact.hello_at == Instant::FAR_FUTURE;
         if is_new || (is_silent && (repeats || has_forgotten)) {
             contact.hello_at = now;
         }
         if is_new_run {
-            // Only what answers a question asked from now on was surely said by the store opened last: what it has said
-            // in an earlier run, over an earlier connection, may still be on its way.
+            // Only the acknowledgement of a hello sent from now on certainly comes from the peer's
+            // latest run. Messages from an earlier run may still be in flight on an earlier
+            // connection.
             contact.booted_at_ping = our_ping + 1;
         }
-        // One whose generation has ended is to hear so, and may have heard our number without that.
+        // A peer whose generation has ended must be notified. The peer may have acknowledged the
+        // current hello number in a hello that lacked this information.
         if heard.promises && ((is_new_run && is_same) || (has_ended && is_elsewhere)) {
             self.introduce_anew(now);
         }
@@ -391,7 +408,8 @@ impl Group {
         is_new_run
     }
 
-    /// A leader takes note of a member of its generation. Whether it is certain that the store of that was rolled back.
+    /// Updates a leader's progress for a member of its generation. Returns whether the member's
+    /// store was certainly rolled back.
     fn note_member(&mut self, now: Instant, heard: &Heard<'_>, is_new_run: bool) -> bool {
         let is_ours = heard.generation == self.raft.generation()
             || (heard.generation.is_some() && mutant!(self.config, GenerationIgnored));
@@ -406,7 +424,8 @@ impl Group {
     }
 }
 
-/// `peers` in the order of a default-hashed set, where that rule is broken.
+/// Returns `peers` in the nondeterministic order of a `HashSet` if the corresponding deliberate bug
+/// is enabled.
 #[cfg(feature = "testing")]
 #[allow(clippy::disallowed_types)]
 pub(super) fn in_any_order(config: &crate::Config, peers: Vec<PeerId>) -> Vec<PeerId> {

@@ -1,4 +1,6 @@
-//! The strong reads of this node: asked of the leader, answered once the state has come far enough.
+//! This node's strong (linearizable) reads, which use Raft's read index protocol.
+//!
+//! Each read requests a read index from the leader, and completes once that index is applied.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -6,10 +8,10 @@ use smalti_base::time::{Duration, Instant};
 
 use crate::{Index, Member, Output, ReadError, ReadId, Term};
 
-/// Reads that wait, at most.
+/// The maximum number of pending reads.
 const WAITING_MAX: usize = 65_536;
 
-/// The node that wants to know, and how it is answered.
+/// The originator of a read, which determines how the result is delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Asker {
     /// A caller on this node.
@@ -20,19 +22,19 @@ pub(crate) enum Asker {
     Other(Member, u64),
 }
 
-/// Reads of this node.
+/// The pending reads of this node.
 #[derive(Debug)]
 pub(crate) struct Asking {
-    /// The number of the next read. The first is drawn: an answer to an earlier run, which may have given the same
-    /// numbers, answers none of this one.
+    /// The number of the next read. The first number is random, so that a delayed response to an
+    /// earlier run does not match a read of this run.
     next: u64,
-    /// Those not ended.
+    /// The reads that have neither completed nor failed.
     open: BTreeMap<u64, Open>,
     unsent: Vec<u64>,
     ready_at: BTreeSet<(Index, u64)>,
-    /// In order: all wait equally long.
+    /// The deadlines in ascending order. All reads have the same timeout.
     deadlines: VecDeque<(Instant, u64)>,
-    /// The member that they were sent to.
+    /// The leader and the term to which the requests were sent.
     asked: Option<(Member, Term)>,
     retry_at: Option<Instant>,
 }
@@ -40,11 +42,11 @@ pub(crate) struct Asking {
 #[derive(Debug)]
 struct Open {
     asker: Asker,
-    /// What the read must see, once that is known.
+    /// The read index, once the leader has returned it.
     index: Option<Index>,
 }
 
-/// Too many reads wait already.
+/// The error returned if too many reads are pending.
 #[derive(Debug)]
 pub(crate) struct Full;
 
@@ -61,8 +63,8 @@ impl Asking {
         }
     }
 
-    /// Takes a read that waits so long at most. One that a leader of another generation has asked for takes the place of its
-    /// last one. Returns the number of the read.
+    /// Starts a read with the given timeout, and returns its number. A read for another
+    /// generation's leader replaces that leader's previous read.
     pub(crate) fn ask(
         &mut self,
         now: Instant,
@@ -97,7 +99,7 @@ impl Asking {
         self.remove(number);
     }
 
-    /// The reads that `leader` is to be asked for now, by their numbers.
+    /// Returns the numbers of the reads for which a request must be sent to `leader` now.
     pub(crate) fn outgoing(
         &mut self,
         now: Instant,
@@ -108,7 +110,7 @@ impl Asking {
         let asked = leader.map(|leader| (leader, term));
         let is_overdue = self.retry_at.is_some_and(|at| at <= now);
         if asked != self.asked || is_overdue {
-            // What was asked before may be lost with its leader, or on the way.
+            // Earlier requests may have been lost in transit or with the previous leader.
             self.asked = asked;
             self.retry_at = None;
             let unanswered = self.open.iter().filter(|(_, open)| open.index.is_none());
@@ -121,7 +123,7 @@ impl Asking {
         std::mem::take(&mut self.unsent)
     }
 
-    /// All that the read must see lies at or below `index`.
+    /// Records the read index of a read. Only the first response counts.
     pub(crate) fn answered(&mut self, number: u64, index: Index) {
         if let Some(Open {
             index: known @ None,
@@ -133,7 +135,7 @@ impl Asking {
         }
     }
 
-    /// The next read that the state, which has come to `applied`, has all for.
+    /// Removes and returns the next read whose read index is at most `applied`.
     pub(crate) fn poll_ready(&mut self, applied: Index) -> Option<Asker> {
         let (index, number) = self.ready_at.first().copied()?;
         if index > applied {
@@ -142,7 +144,7 @@ impl Asking {
         self.remove(number)
     }
 
-    /// Fails those that have waited for too long.
+    /// Fails the reads that have timed out.
     pub(crate) fn expire(&mut self, now: Instant, outputs: &mut VecDeque<Output>) {
         while let Some((deadline, number)) = self.deadlines.front().copied() {
             if self.open.contains_key(&number) {
@@ -155,7 +157,7 @@ impl Asking {
         }
     }
 
-    /// The indexes of a generation that was left mean nothing in the next.
+    /// Discards all read indexes, which are meaningless in the next generation.
     pub(crate) fn generation_left(&mut self) {
         self.ready_at.clear();
         for open in self.open.values_mut() {
@@ -164,7 +166,7 @@ impl Asking {
         self.asked = None;
     }
 
-    /// Fails all, for the reason given.
+    /// Fails all pending reads with `error`.
     pub(crate) fn fail_all(&mut self, error: ReadError, outputs: &mut VecDeque<Output>) {
         while let Some((number, _)) = self.open.first_key_value() {
             let number = *number;

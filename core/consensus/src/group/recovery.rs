@@ -1,9 +1,10 @@
-//! Recovering: how a group goes on whose voters are gone for good.
+//! Recovers a group that has permanently lost its quorum.
 //!
-//! A member that has not heard a leader for long asks all that it has a bond with what is left of the
-//! generation. Where it turns out that nobody can ever be elected, the member with the best log creates a new
-//! generation that goes on from its state, alone; the others become learners of it once they have that
-//! state. The book's page on consensus tells the whole story.
+//! A member that has had no leader for a long time probes all bonded writers for the surviving
+//! state of the generation. If the answers prove that no leader can ever be elected, the member
+//! with the most up-to-date log creates a new generation from its state, as the only voter. The
+//! other members fetch that state and join as learners. The book's page on consensus describes the
+//! protocol in full.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,29 +21,30 @@ use crate::{
     RecoveryPromise, Remains, Stalled,
 };
 
-/// A member that has heard no leader for so many times the longest election timeout asks what is left.
+/// A member starts probing after this many maximum election timeouts without a leader.
 const PATIENCE: u32 = 3;
-/// An order to recover without proof stands for so many election timeouts.
+/// A request for a forced recovery expires after this many election timeouts.
 const ORDER_PATIENCE: u32 = 8;
-/// It is reported that the group has lost its quorum where another has not gone on with it for so many rounds.
+/// Quorum loss is reported if the selected candidate has not recovered the group after this many
+/// probe rounds.
 const ROUNDS_MAX: u32 = 5;
 
 impl Group {
-    // ---- Time ----
+    // ---- Timers ----
 
     fn stall_patience(&self) -> Duration {
         let configuration = self.raft.configuration();
         let remains = |voter: &Member| !self.ctx.departed.contains(voter);
         if !configuration.voters.iter().all(remains) && !configuration.is_quorum(remains) {
-            // Nobody can ever be elected.
+            // The remaining voters form no quorum, so no leader can ever be elected.
             return Duration::ZERO;
         }
         PATIENCE * (self.config.election_timeout + self.config.election_timeout_jitter)
     }
 
-    /// When something about recovering is due.
+    /// Returns the next deadline of the recovery protocol.
     pub(super) fn recovery_due_at(&self) -> Option<Instant> {
-        // The leader is not missed while it sleeps.
+        // A quiescent leader is not expected to send heartbeats.
         if !self.waits_for_leader() || self.raft.follows_a_sleeper() {
             return None;
         }
@@ -57,7 +59,7 @@ impl Group {
         Some(recovering.ask_at.max(stalled_at).max(self.left_alone_at()))
     }
 
-    /// Asks what is left, or goes by what was answered.
+    /// Concludes an expired probe round, and starts the next round if it is due.
     pub(super) fn recovery_due(&mut self, now: Instant) {
         if self.recovery_due_at().is_none_or(|at| at > now) {
             return;
@@ -75,7 +77,7 @@ impl Group {
         if self
             .recovering
             .order
-            .is_some_and(|order| order.until <= now)
+            .is_some_and(|it| it.until <= now)
         {
             self.recovering.order = None;
         }
@@ -95,7 +97,8 @@ impl Group {
             .is_some_and(|(patience, at)| now.since(at) >= patience)
     }
 
-    /// It is to recover without proof. Nothing comes of it where the group can go on.
+    /// Requests a forced recovery, which needs no proof. The request has no effect if the
+    /// generation can still elect a leader.
     pub(super) fn order(&mut self, now: Instant, cause: Forced, is_own: bool) {
         if self.raft.generation().is_none() || !self.raft.may_write() || self.raft.hears_leader(now)
         {
@@ -112,11 +115,14 @@ impl Group {
         });
     }
 
-    // ---- Who may only read ----
+    // ---- Read-only members ----
 
-    /// Goes where those are that may write, once the member has heard no leader for long and none of them is left where it
-    /// is. It takes no part in what becomes of its generation, and nothing rests on it. Without this, readers would wait for
-    /// ever beside a writer that has lost its memory and begun anew. Should the generation go on after all, the two meet.
+    /// Lets a read-only member follow the writers to another generation, if it has had no leader
+    /// for a long time and no writer remains in its own generation.
+    ///
+    /// A read-only member does not participate in recovery, and safety does not depend on it.
+    /// Without this rule, readers would wait forever after a writer has lost its memory and created
+    /// a new generation. If the old generation resumes after all, the two generations merge.
     fn look_for_writers(&mut self, now: Instant) {
         let Some(of) = self.raft.generation() else {
             return;
@@ -141,7 +147,8 @@ impl Group {
         self.recovering.is_deserted = true;
     }
 
-    /// A generation with members that may write, where this member only reads and none of them is left in its own.
+    /// Returns another generation that has writers, if this member is read-only and no writer
+    /// remains in its own generation.
     pub(super) fn refuge(&self) -> Option<Destination> {
         if !self.recovering.is_deserted || self.writers().next().is_some() {
             return None;
@@ -151,7 +158,7 @@ impl Group {
         elsewhere.find_map(|(id, peer)| self.destination_of(*id, peer, Why::Deserted))
     }
 
-    /// The generation of `peer`, where that is another one.
+    /// Returns the generation of `peer` as a switch target, unless it is this member's generation.
     fn destination_of(&self, id: PeerId, peer: &Peer, why: Why) -> Option<Destination> {
         let generation = peer
             .generation
@@ -167,14 +174,14 @@ impl Group {
         })
     }
 
-    // ---- Who asks ----
+    // ---- Sending probes ----
 
     fn ask(&mut self, now: Instant, promise: Option<RecoveryPromise>) {
         let Some(of) = self.raft.generation() else {
             return;
         };
         let peers = self.ctx.peers.iter();
-        // Those that may only read take no part: what they have could be anything.
+        // Read-only members do not participate, because their answers cannot be trusted.
         let asked = peers.filter(|(_, peer)| peer.may_write && peer.incarnation.is_some());
         let asked: BTreeSet<PeerId> = asked.map(|(id, _)| *id).collect();
         let round = self.ctx.random();
@@ -182,12 +189,12 @@ impl Group {
         if let Some(promise) = &promise {
             self.promise(now, promise);
         }
-        let own_order = self.recovering.order.filter(|order| order.is_own);
+        let own_request = self.recovering.order.filter(|it| it.is_own);
         let ask = Inquiry::Ask {
             of,
             round,
             floor: self.recovering.floor,
-            forced: own_order.map(|order| order.cause),
+            forced: own_request.map(|it| it.cause),
             promise: promise.clone(),
         };
         for peer in &asked {
@@ -229,7 +236,7 @@ impl Group {
         }
     }
 
-    /// Goes by what the round has brought.
+    /// Evaluates the answers of the current probe round, and acts on the result.
     fn conclude(&mut self, now: Instant) {
         let (Some(attempt), Some(of)) = (self.recovering.attempt.take(), self.raft.generation())
         else {
@@ -269,7 +276,8 @@ impl Group {
         }
     }
 
-    /// The generation cannot go on with those that have answered. `is_followed`: another was recovered from it.
+    /// Handles a round whose participants cannot elect a leader. `is_followed` specifies whether
+    /// another generation has already been recovered from this one.
     fn stands(
         &mut self,
         now: Instant,
@@ -288,7 +296,8 @@ impl Group {
         let is_ours = left.candidate == self.raft.me() || mutant!(self.config, RecoveryFromAnyLog);
         if is_proved {
             if is_followed {
-                // It is certain that nothing can be lost by it but what is lost already.
+                // The proof shows that switching to the recovered generation loses no additional
+                // data.
                 self.recovering.agrees = true;
             } else if is_ours {
                 self.go_on_with_proof(now, of, promise, left);
@@ -302,7 +311,8 @@ impl Group {
         }
         self.recovering.rounds = 0;
         if is_news {
-            // Those who have answered may know more of the incarnations that were named here for the first time.
+            // Probe again, because the participants may know more about the newly named
+            // incarnations.
             self.ask(now, None);
             return;
         }
@@ -311,20 +321,22 @@ impl Group {
         if self.raft.generation().is_none() {
             return;
         }
-        let order = self.recovering.order;
-        let is_ordered = order.is_some_and(|order| now < order.until);
+        let request = self.recovering.order;
+        let is_ordered = request.is_some_and(|it| now < it.until);
         if is_ordered && is_followed {
             self.recovering.agrees = true;
         } else if is_ordered && is_ours {
             self.recovering.decided = Some(Decision {
                 word: None,
-                by_operator: order.is_some_and(|order| order.cause == Forced::Operator),
+                by_operator: request.is_some_and(|it| it.cause == Forced::Operator),
             });
         }
     }
 
-    /// It is proved that nobody can go on, and up to this member to create the next generation. First all that take part give their
-    /// word: what they have answered in this round stays as it is.
+    /// Advances a recovery for which this member has the proof and is the candidate.
+    ///
+    /// Before the member creates the next generation, all participants must promise that their
+    /// answers in this round remain valid.
     fn go_on_with_proof(
         &mut self,
         now: Instant,
@@ -334,13 +346,15 @@ impl Group {
     ) {
         let size = left.participants.len().max(left.gone.len());
         if size > NAMED_MAX {
-            // Nobody gives a word that names so many, and what was answered without one may change.
+            // No member accepts a promise that names so many members, and answers without a promise
+            // may change.
             self.report(now, of, Vec::new());
             return;
         }
-        // The word may have been taken back since, by somebody who is no longer there.
+        // The promise may have been revoked since, because of a member that is no longer connected.
         let has_promised = self.recovering.has_promised() || mutant!(self.config, PromiseBroken);
-        // By the word of just those that take part now: another member that has given it may know of more.
+        // The promise must come from exactly the current participants. Another member that has made
+        // the promise may know of more members.
         let given = promise.filter(|promise| {
             left.participants == promise.participants && left.gone.is_subset(&promise.gone)
         });
@@ -365,8 +379,9 @@ impl Group {
         let before = self.recovering.stalled.as_ref();
         let since = before.map_or(now, |(_, since)| *since);
         let is_new = before.is_none();
-        // A proof takes the answers of all in one round. A node that has left and has answered is missing no longer; were its connection
-        // closed for that, two such nodes could answer in turn for ever.
+        // A proof requires answers from all members in the same round. A departed node that has
+        // answered is no longer missing, but its connection must stay open. Otherwise, two such
+        // nodes could answer in alternating rounds forever.
         let Recovering { sought, known, .. } = &mut self.recovering;
         sought.retain(|peer| known.iter().any(|member| member.peer == *peer));
         sought.extend(missing.iter().map(|member| member.peer));
@@ -380,9 +395,9 @@ impl Group {
         }
     }
 
-    // ---- Who is asked ----
+    // ---- Answering probes ----
 
-    /// What this member knows of a generation.
+    /// Returns this member's knowledge of the generation `of`.
     fn remains(&self, now: Instant, of: Generation, floor: Position) -> Remains {
         let is_ours = self.raft.generation() == Some(of);
         let peers = self.ctx.peers.iter();
@@ -432,7 +447,7 @@ impl Group {
         theirs: Option<Generation>,
         recover: Inquiry,
     ) {
-        // Its word counts for nothing, so it gives none.
+        // The promise of a read-only member does not count, so the member makes none.
         if !self.raft.may_write() {
             return;
         }
@@ -451,7 +466,8 @@ impl Group {
                         self.promise(now, &promise);
                     }
                     if let Some(cause) = forced {
-                        // The member with the best log is to create the next generation, and the others are to follow it.
+                        // The member with the best log will create the next generation, and the
+                        // others will join it.
                         self.order(now, cause, false);
                         self.recovering.agrees = true;
                     }
@@ -459,7 +475,8 @@ impl Group {
                 let remains = self.remains(now, of, floor);
                 if remains.is_sound() {
                     let answer = Inquiry::Answer { of, round, remains };
-                    // To which generation this incarnation belongs is a promise.
+                    // The answer must wait for the disk, because it binds this incarnation to its
+                    // generation.
                     self.send_durably(from.peer, Message::Recovery(Box::new(answer)));
                 }
             }
@@ -474,11 +491,14 @@ impl Group {
         }
     }
 
-    // ---- The word that was given ----
+    // ---- Recovery promises ----
 
-    /// Gives its word to do nothing more for the generation: no vote, no acknowledgement, no news of what was
-    /// committed. What is created next goes on from what all had answered by then; were something found to be
-    /// committed, and acknowledged, only afterwards, it could be lost (a late message of a leader that is gone).
+    /// Promises to stop participating in the generation. The member no longer votes, acknowledges
+    /// entries or advances its commit index.
+    ///
+    /// The next generation continues from the state that the participants reported. If a delayed
+    /// message from a failed leader committed an entry afterwards, an acknowledged write could be
+    /// lost.
     fn promise(&mut self, now: Instant, promise: &RecoveryPromise) {
         if mutant!(self.config, PromiseBroken) {
             return;
@@ -492,7 +512,7 @@ impl Group {
         let before = self.recovering.promised.take();
         let mut promise = promise.clone();
         if let Some(before) = before {
-            // That an incarnation is over stays true.
+            // An incarnation that has ended never returns.
             promise.gone.extend(before.gone);
             promise.gone = promise.gone.into_iter().take(NAMED_MAX).collect();
         }
@@ -500,8 +520,8 @@ impl Group {
         self.recovering.agrees = true;
     }
 
-    /// A message of the generation has come that only who takes part in it sends. Whether it is to be dropped, since
-    /// the member has given its word.
+    /// Returns whether a Raft message from `from` must be dropped because of this member's promise.
+    /// Revokes the promise if `from` is not one of its participants.
     pub(super) fn is_held_to_word(&mut self, from: &Member) -> bool {
         let Some(promise) = &self.recovering.promised else {
             return false;
@@ -509,13 +529,14 @@ impl Group {
         if promise.participants.contains(from) {
             return true;
         }
-        // Somebody lives that nobody who gave the word knew of: it was given by mistake, and the group may need
-        // this member to go on.
+        // The sender is alive but was unknown to the participants. The promise was therefore a
+        // mistake, and the generation may need this member for its quorum.
         self.recovering.take_word_back();
         false
     }
 
-    /// Takes its word back where somebody takes part, with a log, that was not known when it was given.
+    /// Revokes the promise if `answer` comes from a member that has a log and was unknown when the
+    /// promise was made.
     fn release_if_wrong(&mut self, answer: &Answer) {
         let has_log = |part: &Part| part.last > Position::ZERO;
         let is_wrong = self.recovering.promised.as_ref().is_some_and(|promise| {
@@ -527,13 +548,13 @@ impl Group {
         }
     }
 
-    // ---- Going over ----
+    // ---- Switching generations ----
 
-    /// A generation that continues ours, where this member is to follow into it.
+    /// Returns a generation that was recovered from this one, if this member may switch to it.
     pub(super) fn successor(&self, now: Instant) -> Option<Destination> {
         let ours = self.raft.generation()?;
-        // A member without an entry has nothing to lose, and nobody counts on it; nor on one that may only read, which follows
-        // those that may write wherever they go.
+        // A member with an empty log has nothing to lose, and no quorum depends on it. No quorum
+        // depends on a read-only member either, which always follows the writers.
         let is_reader =
             !self.raft.may_write() && now.since(self.recovering.since) >= self.stall_patience();
         let may_go = self.recovering.agrees || is_reader || self.raft.last() == Position::ZERO;
@@ -548,7 +569,7 @@ impl Group {
         })
     }
 
-    /// Whether this member is still to go over to `destination`.
+    /// Returns whether `destination` is still a valid switch target.
     pub(super) fn is_destination(&self, now: Instant, destination: &Destination) -> bool {
         match destination.why {
             Why::Continued => self.successor(now).as_ref() == Some(destination),

@@ -1,9 +1,10 @@
-//! Regaining: how a writer that finds no other gets back what members have kept that may only read.
+//! Restores a group from its read-only members after all writers have failed.
 //!
-//! Such members are never believed, but what they have can be checked by a certificate, which only writers can
-//! make. A writer that looks for the group asks all of them, takes the latest state that is proved, and creates the group
-//! with that: the new generation continues the one that the state is of. The bootstrap quorum
-//! selects one writer. A reader can withhold its latest certificate. It cannot make up a state.
+//! Read-only members are not trusted, but their state can be verified with a certificate, which
+//! only writers can issue. A writer that finds no generation to join queries all readers and
+//! fetches the latest certified state. The writer then creates a generation that continues the
+//! generation of that state. The bootstrap quorum selects one such writer. A reader can withhold
+//! its latest certificate, but cannot forge a state.
 
 use std::collections::BTreeMap;
 
@@ -18,47 +19,49 @@ use crate::{
     chunk_digest,
 };
 
-/// So many times members are asked, at most: each of them can have a writer wait, and come again.
+/// The maximum total number of queries. Without a limit, a reader could delay the writer
+/// indefinitely by reconnecting.
 const ASKED_MAX: u32 = 128;
 
-/// What a writer has heard of members that may only read, while it looks for the group.
+/// A writer's progress in restoring the group from read-only members.
 #[derive(Debug, Default)]
 pub(crate) struct Regaining {
     readers: BTreeMap<PeerId, Answer>,
     asked: u32,
     fetching: Option<Box<Fetching>>,
     regained: Option<Regained>,
-    /// How the group begins that is created now with what was regained.
+    /// The genesis entry of the generation to create from the restored state.
     genesis: Option<Genesis>,
 }
 
-/// What a member has answered.
+/// A reader's response to the query.
 #[derive(Debug)]
 enum Answer {
-    /// Nothing yet. It is not waited for any longer than this.
+    /// The reader has not responded yet. The query times out at `until`.
     None { until: Instant },
-    /// It has nothing, or has given what was not certified.
+    /// The reader has no state, has timed out, or has sent data that does not match its
+    /// certificate.
     Nothing,
-    /// It has something. The stretch is the one that it offers.
+    /// The reader offers a state, which consists of the given log range.
     Offer(Box<Offer>, Stretch),
 }
 
-/// A state on its way.
+/// A download of a reader's state.
 #[derive(Debug)]
 struct Fetching {
     from: PeerId,
     offer: Offer,
-    /// What it must come to.
+    /// The certified digest that the entries must match.
     expected: Stretch,
     chunks: Vec<Bytes>,
     entries: Vec<Entry>,
-    /// What the entries have come to.
+    /// The running digest of the entries received so far.
     stretch: Stretch,
-    /// The next part is not waited for any longer than this.
+    /// The deadline for the next response.
     until: Instant,
 }
 
-/// A state that was proved: a snapshot, and the entries that follow it.
+/// A verified state, which consists of a snapshot and the entries that follow it.
 #[derive(Debug)]
 pub(crate) struct Regained {
     pub(super) generation: Generation,
@@ -68,14 +71,15 @@ pub(crate) struct Regained {
 }
 
 impl Offer {
-    /// By what offers are compared. A generation that continues another has higher terms.
+    /// Returns the key by which offers are ordered. A generation has higher terms than the
+    /// generation that it continues.
     const fn age(&self) -> (Position, Generation) {
         (self.certificate.at, self.certificate.generation)
     }
 }
 
 impl Fetching {
-    /// What is to be asked for next; `None` where all is there.
+    /// Returns the next request, or `None` if the download is complete.
     fn next(&self) -> Option<Kept> {
         if let Some(manifest) = &self.offer.manifest
             && self.chunks.len() < manifest.chunks.len()
@@ -90,7 +94,7 @@ impl Fetching {
         (first <= last).then_some(Kept::FetchEntries { first, last })
     }
 
-    /// Takes chunks, which must be the next ones. `false` where one of them is not.
+    /// Adds `chunks`. Returns `false` unless they are the next chunks of the manifest.
     fn take_chunks(&mut self, first: u32, chunks: Vec<Bytes>) -> bool {
         let manifest = self.offer.manifest.as_ref();
         let expected = manifest.map_or(&[][..], |manifest| &manifest.chunks);
@@ -105,7 +109,8 @@ impl Fetching {
         are_next
     }
 
-    /// Takes entries, which must be the next ones. `false` where they cannot be. Whether they are shows at the end.
+    /// Adds `entries`. Returns `false` if they cannot be the next entries. Their digest is verified
+    /// only when the download is complete.
     fn take_entries(&mut self, entries: Vec<Entry>) -> bool {
         let mut next = self.stretch.start().0 + self.entries.len() as u64;
         let is_empty = entries.is_empty();
@@ -136,29 +141,29 @@ impl Fetching {
 }
 
 impl Regaining {
-    /// Whether the group is not to be created yet, or is created already.
+    /// Returns whether a query, a download or the creation of the generation is in progress.
     pub(super) fn is_busy(&self) -> bool {
         let waits = |answer: &Answer| matches!(answer, Answer::None { .. });
         self.genesis.is_some() || self.fetching.is_some() || self.readers.values().any(waits)
     }
 
-    /// The generation that was regained.
+    /// Returns the generation of the verified state.
     pub(super) fn generation(&self) -> Option<Generation> {
         self.regained.as_ref().map(|regained| regained.generation)
     }
 
-    /// The group is created with what was regained.
+    /// Schedules the creation of a generation from the verified state.
     pub(super) fn begin(&mut self, genesis: Genesis) {
         self.genesis = Some(genesis);
     }
 
-    /// What the group begins with that is created now, once.
+    /// Takes the genesis entry and the state of the generation that is scheduled for creation.
     pub(super) fn take_begun(&mut self) -> Option<(Genesis, Regained)> {
         let genesis = self.genesis.take()?;
         Some((genesis, self.regained.take()?))
     }
 
-    /// When a member is no longer waited for.
+    /// Returns the earliest deadline for a reader's response.
     pub(super) fn due_at(&self) -> Option<Instant> {
         let waits = self.readers.values().filter_map(|answer| match answer {
             Answer::None { until } => Some(*until),
@@ -179,14 +184,15 @@ impl Regaining {
         }
     }
 
-    /// What is fetched is not what was certified, or does not come.
+    /// Aborts a download that is invalid or has timed out, and discards the reader's offer.
     fn refuse(&mut self) {
         if let Some(fetching) = self.fetching.take() {
             self.readers.insert(fetching.from, Answer::Nothing);
         }
     }
 
-    /// Begins to fetch the latest state that is offered. `false` where none is later than what there is.
+    /// Starts to download the latest offered state. Returns `false` if no offer is newer than the
+    /// verified state.
     fn begin_to_fetch(&mut self, until: Instant) -> bool {
         let have = self.regained.as_ref().map(|it| (it.at, it.generation));
         let offers = self
@@ -215,7 +221,8 @@ impl Regaining {
 }
 
 impl Group {
-    /// Asks members that may only read what they have, while this one looks for the group and may write.
+    /// Queries the readers and downloads their state, while this member is a writer without a
+    /// generation.
     pub(super) fn go_on_regaining(&mut self, now: Instant) {
         if !matches!(self.stage, Stage::Forming) {
             self.regaining = Regaining::default();
@@ -239,7 +246,7 @@ impl Group {
 
     fn ask_readers(&mut self, now: Instant) {
         let readers = self.ctx.peers.iter().filter(|(id, peer)| {
-            // One that has not heard yet who asks drops the question.
+            // A reader drops the query unless it has received this member's hello.
             let contact = self.contacts.get(id);
             let has_heard = contact.is_some_and(|contact| contact.has_heard(self.ping));
             let has_group = peer.generation.is_some() && has_heard;
@@ -255,7 +262,7 @@ impl Group {
         }
     }
 
-    /// Asks for the next part of what is fetched, or takes note that all is there.
+    /// Requests the next part of the download, or verifies the download if it is complete.
     fn fetch_next(&mut self, now: Instant) {
         let patience = self.config.fetch_timeout;
         let Some(fetching) = &mut self.regaining.fetching else {
@@ -267,7 +274,7 @@ impl Group {
             self.send(from, Message::Kept(Box::new(next)));
             return;
         }
-        // A member that may only read could have made it up otherwise, and all would take it for the state of the group.
+        // Without this check, a reader could forge a state that all members would then accept.
         let is_proved =
             fetching.stretch == fetching.expected || mutant!(self.config, ReaderBelieved);
         if is_proved {
@@ -278,7 +285,7 @@ impl Group {
         }
     }
 
-    /// A member that may only read has answered.
+    /// Handles a reader's response to the query.
     pub(super) fn on_offer(&mut self, from: PeerId, offer: Option<Box<Offer>>) {
         let Some(key) = &self.write_key else {
             return;
@@ -295,7 +302,7 @@ impl Group {
         }
     }
 
-    /// A part of what is fetched has come.
+    /// Handles the chunks or entries of the current download.
     pub(super) fn on_kept_part(&mut self, now: Instant, from: PeerId, part: Kept) {
         let fetching = self.regaining.fetching.as_mut();
         let Some(fetching) = fetching.filter(|fetching| fetching.from == from) else {

@@ -1,15 +1,17 @@
-//! The way to a leader that a member does not reach: another member, which is connected to both, passes their messages on.
+//! Relays messages between a leader and a member that have no direct connection.
 //!
-//! A member that hears no leader says who it is to all that it is connected to, for their leader. A member that follows a leader passes that
-//! on, and the leader answers by the same way. From then on each of the two takes the other for connected: commands, reads,
-//! entries and acknowledgements go as they always do, and the leader neither misses the member nor is disturbed by it.
+//! A member without a leader sends a hello for the leader to all its peers. A peer that follows a
+//! leader forwards the hello, and the leader replies on the same path. The member and the leader
+//! then treat each other as connected. Commands, reads, entries and acknowledgements flow as usual,
+//! so the leader does not consider the member failed and the member does not disrupt the leader.
 //!
-//! Only who may write passes something on, and only between its own leader and one that it is connected to itself. So there is
-//! one member in between, never two, and nothing goes round.
+//! Only writers relay, and only between their own leader and a directly connected member. A path
+//! therefore has exactly one relay and cannot loop.
 //!
-//! What is passed on may come late, twice, and after what was sent later. The same is true of messages of which the connection was
-//! replaced, so that nothing new is asked of the rules; and each message names the incarnation, the run and the generation
-//! that it is from, which are looked at as if it had come by itself. By kind, in [`is_passed_on`]:
+//! Relayed messages may be delayed, duplicated or reordered. This can also happen when a connection
+//! is replaced, so the protocol needs no additional rules. Each message names its sender's
+//! incarnation, run and generation, which are checked as for a direct message. [`is_passed_on`]
+//! explains why each type of message is safe to relay.
 
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
@@ -19,39 +21,43 @@ use super::state::{Contact, Group};
 use crate::raft::{Peer, Way};
 use crate::{Envelope, Message, Output, Relay};
 
-/// Members that one leader reaches by others, at most.
+/// The maximum number of members that one leader reaches through relays.
 const RELAYED_MAX: usize = 256;
 
-/// Whether a message may go by a third member.
+/// Returns whether `message` may be relayed.
 const fn is_passed_on(message: &Message) -> bool {
     match message {
-        // Numbered: of two the later one counts.
+        // Hellos are numbered, and the higher number wins.
         Message::Hello(_) => true,
-        // It names the entry that it follows on, and cuts off nothing that is there already. The commit index only grows.
+        // An append names its previous entry and never truncates matching entries. The commit index
+        // only increases.
         Message::Append(_) => true,
-        // Of the same term. The highest index and the latest round count, and both stay true.
+        // Within a term, the highest index and the latest round count, and both remain valid.
         Message::AppendReply(_) => true,
-        // Commands are numbered within their session, and applied once and in order, however often they are in the log.
+        // Commands are numbered within their session. They are applied once and in order, even if
+        // the log contains duplicates.
         Message::Forward { .. } => true,
-        // For one run, which has one session.
+        // The request names a run, and each run has only one session.
         Message::OpenSession { .. } => true,
-        // Commands are sent once more, at worst.
+        // At worst, the receiver resends its commands.
         Message::NotLeader { .. } => true,
-        // The leader looks for the index after the question has come, and the first answer to a number counts: that has all
-        // that was acknowledged before the question, however late it comes.
+        // The leader determines the read index after the request arrives, and only the first
+        // response to a request counts. However late that response is, it covers all writes that
+        // were acknowledged before the request.
         Message::ReadIndex { .. } | Message::ReadIndexReply { .. } => true,
-        // True of an incarnation for good.
+        // An incarnation that has left never returns.
         Message::Farewell => true,
-        // It names the intent that it answers, and is repeated with each heartbeat.
+        // The message names the intent that it answers, and is repeated with each heartbeat.
         Message::Cleared(_) => true,
-        // It is asked for again and again, and of no use for long.
+        // The request is repeated, and the permission expires soon.
         Message::AskToStop | Message::MayStop => true,
-        // A leader reaches a majority itself: one that reached it by others would lose it with each of them.
+        // A leader must reach a quorum directly. A leader that depended on relays would lose its
+        // quorum whenever one of them failed.
         Message::PreVote(_)
         | Message::RequestVote(_)
         | Message::Vote(_)
         | Message::TimeoutNow { .. } => false,
-        // A member that passes messages on has these as well.
+        // The member can fetch entries and snapshots from the relay itself.
         Message::Fetch { .. }
         | Message::Fetched { .. }
         | Message::Gone { .. }
@@ -59,18 +65,18 @@ const fn is_passed_on(message: &Message) -> bool {
         | Message::Manifest(_)
         | Message::FetchChunk { .. }
         | Message::Chunk { .. } => false,
-        // Of members that may only read, for which nobody passes anything on.
+        // These messages concern read-only members, whose messages are never relayed.
         Message::Kept(_) => false,
-        // For those who are connected.
+        // These messages apply only to directly connected peers.
         Message::Schema(_) | Message::Holds { .. } | Message::Sleep { .. } => false,
-        // Not between a leader and a member of its generation.
+        // These messages are not exchanged between a leader and a member of its generation.
         Message::Merge(_) | Message::FetchState { .. } | Message::Recovery(_) => false,
     }
 }
 
 impl Group {
-    /// A message has come from `by`. Gives it back with its sender where it is for this member; what is for another is
-    /// passed on.
+    /// Routes a message that was received from `by`. Returns the message and its original sender if
+    /// it is for this member, and otherwise relays or drops it.
     pub(super) fn arrived(
         &mut self,
         now: Instant,
@@ -81,7 +87,7 @@ impl Group {
             return Some((by, envelope));
         };
         let peer = self.ctx.peers.get(&by)?;
-        // It could make up what others say.
+        // A read-only member could forge the messages of other members.
         if !peer.may_write && !mutant!(self.config, ReaderRelays) {
             self.ctx.outputs.push_back(Output::Overstepped(by));
             return None;
@@ -99,7 +105,8 @@ impl Group {
         }
     }
 
-    /// Whether a peer passes messages on, and has them passed on: it is connected itself, may write, and is of our generation.
+    /// Returns whether a peer may relay messages and have its messages relayed. The peer must be a
+    /// directly connected writer of this generation.
     fn relays(&self, id: &PeerId) -> bool {
         let peer = self.ctx.peers.get(id);
         let is_direct = !self.ctx.relayed.contains_key(id);
@@ -110,7 +117,8 @@ impl Group {
             })
     }
 
-    /// Passes a message on that is for the leader, or from it. There is nothing to be given back.
+    /// Relays a message to or from the leader. Always returns `None`, because the message is not
+    /// for this member.
     fn send_on(
         &mut self,
         now: Instant,
@@ -129,19 +137,21 @@ impl Group {
         None
     }
 
-    /// Whether messages with `peer` have to be passed on: one of the two leads, or may turn out to.
+    /// Returns whether a relayed path to `peer` is needed, because this member or `peer` is or may
+    /// be the leader.
     fn needs_relay(&self, peer: &PeerId) -> bool {
         let leader = self.raft.leader();
         self.raft.leading().is_some() || leader.is_none_or(|leader| leader.peer == *peer)
     }
 
-    /// Takes note that `peer` is reached by another member. `false` where that is not to be.
+    /// Records that `peer` is reachable through the relay `by`. Returns `false` if the path is
+    /// rejected.
     fn is_reached(&mut self, now: Instant, peer: PeerId, by: PeerId) -> bool {
         if peer == self.raft.me().peer || !self.needs_relay(&peer) {
             return false;
         }
         if !self.ctx.relayed.contains_key(&peer) {
-            // A connection of its own is better than any other way.
+            // A direct connection takes precedence over a relayed path.
             let is_direct = self.ctx.peers.contains_key(&peer);
             if is_direct || self.ctx.relayed.len() >= RELAYED_MAX {
                 return false;
@@ -153,7 +163,8 @@ impl Group {
         true
     }
 
-    /// Forgets those that nobody passes messages on to any more.
+    /// Disconnects the peers whose relayed path has timed out, has lost its relay or is no longer
+    /// needed.
     pub(super) fn end_relays(&mut self, now: Instant) {
         let patience = self.raft.leader_timeout();
         let ended = self.ctx.relayed.iter().filter(|(peer, way)| {
@@ -166,7 +177,8 @@ impl Group {
         }
     }
 
-    /// No leader was heard for an election timeout: there may be one that this member is not connected to.
+    /// Searches for a leader through relays after an election timeout, because this member may have
+    /// no connection to the leader.
     pub(super) fn seek_leader(&mut self, now: Instant) {
         let voters = &self.raft.configuration().voters;
         let mut others = voters.iter().filter(|voter| **voter != self.raft.me());
@@ -185,7 +197,8 @@ impl Group {
         }
     }
 
-    /// The next output. What is for a member that is not connected goes to the one that passes it on.
+    /// Returns the next output. A message for a member without a direct connection is addressed to
+    /// that member's relay.
     pub(super) fn next_output(&mut self) -> Option<Output> {
         loop {
             match self.ctx.outputs.pop_front()? {

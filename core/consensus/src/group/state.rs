@@ -1,4 +1,4 @@
-//! The state of a node in its group: the generation that it belongs to, and how far it is with others.
+//! The state of a node in its group, including its generation and its handshakes with peers.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -23,7 +23,7 @@ use crate::{
     Run, Seal, Stalled, StopReason, StorageClass, Winner,
 };
 
-/// A node in its group. Its rules lie in the files of this folder, by subject.
+/// A node's state in its group. The other modules of this directory implement its methods.
 pub(crate) struct Group {
     pub(super) id: GroupId,
     pub(super) config: Config,
@@ -32,13 +32,14 @@ pub(crate) struct Group {
     pub(super) name: Option<LocalName>,
     pub(super) ctx: Context,
     pub(super) stage: Stage,
-    /// The member that this node is in the present generation. While there is none it has nothing and follows nobody.
+    /// The Raft state in the current generation. Without a generation, the log is empty and there
+    /// is no leader.
     pub(super) raft: Raft,
-    /// The hellos that have gone to and fro with each connected peer.
+    /// The state of the hello handshake with each connected peer.
     pub(super) contacts: BTreeMap<PeerId, Contact>,
-    /// Numbers what the node says of itself.
+    /// The number of this node's current hello.
     pub(super) ping: u64,
-    /// The latest run that was heard of each voter, whether or not it is connected.
+    /// The latest known run of each voter, even if the voter is disconnected.
     pub(super) runs: BTreeMap<Member, Run>,
     /// The generations that this run has left without a successor, the latest first.
     pub(super) left: Vec<Generation>,
@@ -46,65 +47,67 @@ pub(crate) struct Group {
     pub(super) deleted: Vec<Generation>,
     /// The claim that was last reported.
     pub(super) claim: Claim,
-    /// Whether its generation goes on, as far as its log is applied.
+    /// The status of the generation according to the applied log.
     pub(super) standing: Standing,
-    /// The rules in force, as far as the log is applied; `None` before its first entry.
+    /// The active rules according to the applied log, or `None` before the first entry is applied.
     pub(super) rules: Option<Rules>,
-    /// How far the log is applied, and how many commands of clients.
+    /// The applied index. `commands` counts the client commands up to this index.
     pub(super) applied: Index,
     pub(super) commands: u64,
     pub(super) creating: Creating,
     pub(super) merging: Merging,
     pub(super) recovering: Recovering,
-    /// The key of those that may write, where the group has one and this member knows it.
+    /// The group's write key, if the group has one and this member knows it.
     pub(super) write_key: Option<WriteKey>,
     pub(super) regaining: Regaining,
-    /// What a member that may only read can prove.
+    /// The certificates with which a read-only member proves its state.
     pub(super) certificates: Certificates,
     pub(super) departure: Departure,
-    /// The member waits for the leader before it first becomes ready.
+    /// Whether the member still waits for the leader before it first becomes ready.
     pub(super) is_starting: bool,
     pub(super) stopping: Stopping,
-    /// It was a voter when that was last looked at.
+    /// Whether the member was a voter at the last check.
     pub(super) was_voter: bool,
     pub(super) checked_commit: Cell<(Option<Generation>, Index)>,
 }
 
-/// How far a node is with its group.
+/// The lifecycle stage of a node in its group.
 pub(crate) enum Stage {
-    /// It belongs to no generation yet.
+    /// The node belongs to no generation yet.
     Forming,
-    /// It is a member of one.
+    /// The node is a member of a generation.
     Member,
-    /// It does nothing any more.
+    /// The node has stopped.
     Stopped,
 }
 
-/// A connected peer: what it has said of generations, and which hellos have been heard.
+/// The handshake state of a connected peer, and the peer's reports about generations.
 #[derive(Clone, Debug)]
 pub(crate) struct Contact {
-    /// The option in which it differs from this node, if there is one.
+    /// The shared option in which the peer differs from this node, if any.
     pub(super) difference: Option<Difference>,
-    /// It belongs to a generation, whether or not it is one that this node could be in.
+    /// Whether the peer belongs to a generation, even one that is incompatible with this node.
     pub(super) is_formed: bool,
-    /// The seal under which it has left our generation, if it has.
+    /// The seal under which the peer has left this node's generation, if any.
     pub(super) left_by: Option<Seal>,
-    /// The generation that its own was recovered from, where that is the one we said we belong to.
+    /// The generation that this node announced, if the peer's generation was recovered from it.
     pub(super) succeeds: Option<Generation>,
-    /// The generation to which its own has lost a conflict that waits for an operator.
+    /// The winner of a conflict that the peer's generation has lost, while the conflict waits for
+    /// an operator.
     pub(super) winner: Option<Winner>,
-    /// The greatest number under which it has said who it is.
+    /// The highest hello number received from the peer.
     pub(super) ping: u64,
-    /// The greatest number of ours that it has heard in its present incarnation.
+    /// The highest local hello number that the peer has acknowledged in its current incarnation.
     pub(super) pong: u64,
-    /// The greatest number of ours that it had heard when it last said who it is.
+    /// The acknowledgement in the peer's latest hello.
     pub(super) answered: u64,
-    /// When it is told who we are, again, unless it has heard it by then.
+    /// The time at which the next hello is sent to the peer.
     pub(super) hello_at: Instant,
-    /// Our number when its store was opened for the last time: an answer to it or to a later one was
-    /// given by this store or a later one.
+    /// The first local hello number after the peer's latest restart was noticed. An acknowledgement
+    /// of this or a higher number comes from that run or a later one.
     pub(super) booted_at_ping: u64,
-    /// Our number when it first seemed that its store was rolled back while it was not connected.
+    /// The first local hello number after this node began to suspect that the peer's store was
+    /// rolled back while the peer was disconnected.
     pub(super) doubted_at_ping: Option<u64>,
 }
 
@@ -133,82 +136,84 @@ pub(crate) struct Merging {
     pub(super) ask_at: Instant,
     /// The number of the last request. Each request goes to another member.
     pub(super) round: u64,
-    /// The index of the last entry that this leader has proposed to change the standing.
+    /// The index of the last entry that this leader has proposed to change the generation's status.
     pub(super) proposed: Index,
     /// The time since which this member has seen at least three voters.
     pub(super) three_voters_since: Option<Instant>,
     /// The conflict at the end of the last turn.
     pub(super) conflict: Option<Conflict>,
-    /// When the generation was sealed, as far as the member knows.
+    /// The time at which this member learned that the generation is sealed.
     pub(super) sealed_at: Instant,
-    /// When another generation has last given something of its state since.
+    /// The time at which another generation last sent a part of its snapshot, or else the time of
+    /// the seal.
     pub(super) helped_at: Instant,
-    /// When the next member of another generation is asked for its state.
+    /// The time of the next snapshot request to another generation.
     pub(super) attempt_at: Instant,
-    /// Counts the members that were asked in vain.
+    /// The number of failed snapshot requests.
     pub(super) attempts: usize,
 }
 
 impl Merging {
-    /// Another generation gives its state: there is one that takes us in.
+    /// Records that another generation is sending its snapshot, and therefore accepts this member.
     pub(super) const fn helped(&mut self, now: Instant) {
         self.helped_at = now;
     }
 
-    /// The member that was asked has no state for us: another one is asked at `next`.
+    /// Records a failed snapshot request, and schedules a request to another member at `next`.
     pub(super) const fn refused(&mut self, next: Instant) {
         self.attempts = self.attempts.wrapping_add(1);
         self.attempt_at = next;
     }
 }
 
-/// The state of a member that knows of no leader.
+/// The recovery state of a member that has no leader.
 #[derive(Debug)]
 pub(crate) struct Recovering {
-    /// Since when it knows of none.
+    /// The time since which the member has had no leader.
     pub(super) since: Instant,
-    /// When it asks next.
+    /// The time of the next probe.
     pub(super) ask_at: Instant,
     pub(super) attempt: Option<Round>,
     /// The members that were named in the last round.
     pub(super) known: BTreeSet<Member>,
-    /// The entry that is asked about: the greatest that a participant knew to be committed.
+    /// The position that probes query, which is the highest commit position of any participant.
     pub(super) floor: Position,
-    /// Rounds in which another was found to be the one to go on, one after the other.
+    /// The number of consecutive rounds that selected another member as the candidate.
     pub(super) rounds: u32,
-    /// What was reported, and when.
+    /// The reported quorum loss, and the time of the first report.
     pub(super) stalled: Option<(Stalled, Instant)>,
     /// The peers that were reported as missing in any round, and are still named.
     pub(super) sought: BTreeSet<PeerId>,
-    /// It is to recover without proof.
+    /// The pending request for a forced recovery.
     pub(super) order: Option<Order>,
-    /// The member only reads, and none that may write was left in its generation when it last looked.
+    /// Whether this member is read-only and found no writer in its generation at the last check.
     pub(super) is_deserted: bool,
-    /// It has agreed to leave the generation for one that was recovered from it.
+    /// Whether this member has agreed to switch to a generation that was recovered from its own.
     pub(super) agrees: bool,
     pub(super) promised: Option<RecoveryPromise>,
-    /// It is to go on alone now.
+    /// The decision to create the next generation in this turn.
     pub(super) decided: Option<Decision>,
 }
 
-/// To form a generation that goes on from the present one.
+/// A decision to create a generation that continues the current one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Decision {
-    /// The digest of those by whose word that is proved to be right; `None` where it is not.
+    /// The digest of the promise that proves the recovery safe, or `None` for a forced recovery.
     pub(super) word: Option<Digest>,
     pub(super) by_operator: bool,
 }
 
-/// An order to recover without proof.
+/// A request to recover without proof.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Order {
     pub(super) until: Instant,
-    /// It was given here. Others pass on none that was passed on to them: else none would ever end.
+    /// Whether the request originated on this member. Members do not forward a request that they
+    /// received from a peer, because the request would then never expire.
     pub(super) is_own: bool,
     pub(super) cause: Forced,
 }
 
-/// A round of questions.
+/// One round of recovery probes.
 #[derive(Debug)]
 pub(crate) struct Round {
     pub(super) round: u64,
@@ -219,7 +224,7 @@ pub(crate) struct Round {
 }
 
 impl Recovering {
-    /// A leader was heard, or the member belongs to another generation.
+    /// Returns the initial state, for a member that has just had a leader or entered a generation.
     pub(super) const fn new(now: Instant) -> Self {
         Self {
             since: now,
@@ -242,29 +247,29 @@ impl Recovering {
         self.stalled.as_ref().map(|(stalled, _)| stalled)
     }
 
-    /// Whether it has given its word to do nothing more for the generation.
+    /// Returns whether this member has promised to stop participating in the generation.
     pub(super) const fn has_promised(&self) -> bool {
         self.promised.is_some()
     }
 
-    /// Gives the word no longer, nor goes on alone by it in this turn.
+    /// Revokes the promise, and any decision to recover in this turn.
     pub(super) fn take_word_back(&mut self) {
         self.promised = None;
         self.decided = None;
     }
 
-    /// Whether this incarnation is known to be over.
+    /// Returns whether the incarnation of `member` is known to have ended.
     pub(super) fn is_gone(&self, member: &Member) -> bool {
         let promised = self.promised.as_ref();
         promised.is_some_and(|promise| promise.gone.contains(member))
     }
 
-    /// The digest of all that it has given its word with.
+    /// Returns the digest of this member's promise.
     pub(super) fn word(&self) -> Option<Digest> {
         self.promised.as_ref().map(RecoveryPromise::word)
     }
 
-    /// Takes the decision to go on alone, once.
+    /// Takes the pending decision to create the next generation.
     pub(super) const fn take_decision(&mut self) -> Option<Decision> {
         self.decided.take()
     }
@@ -347,7 +352,7 @@ impl Group {
         }
     }
 
-    /// Whether it belongs to a generation and does not lead it.
+    /// Returns whether this node belongs to a generation and is not its leader.
     pub(super) const fn waits_for_leader(&self) -> bool {
         matches!(self.stage, Stage::Member) && !matches!(self.raft.state(), State::Leader(_))
     }
@@ -357,7 +362,7 @@ impl Group {
         self.ctx.outputs.push_back(Output::Stopped(reason));
     }
 
-    /// Tells whether the member votes, where that has changed.
+    /// Emits [`Event::Voting`] if this member has gained or lost its vote.
     pub(super) fn note_voting(&mut self) {
         let is_voter = self.raft.is_voter();
         if is_voter != self.was_voter {
@@ -366,38 +371,43 @@ impl Group {
         }
     }
 
-    /// Forgets what it did while there was no leader, once there is one, or was one until now.
+    /// Resets the recovery state if this member has had a leader since the last call.
     pub(super) fn note_leader(&mut self, now: Instant) {
         if self.raft.take_had_leader() {
             self.recovering = Recovering::new(now);
         }
     }
 
-    /// The leader has something to answer from now on, also where it has slept until now.
+    /// Expects a response from the leader from now on, even if the leader was quiescent.
     pub(super) fn await_answer(&mut self, now: Instant) {
         self.raft.expect_answer(&mut self.ctx, now);
         self.note_leader(now);
     }
 
-    /// Somebody misses the leader, which sleeps as far as this member knows: it is to say whether it lives, or be missed here soon as well.
+    /// Probes a quiescent leader that a peer has reported as lost. If the leader does not respond,
+    /// this member soon times out too.
     pub(super) fn doubt_sleeper(&mut self, now: Instant) {
         self.await_answer(now);
         self.greet_voters(now);
     }
 
-    /// The connected members of our generation.
+    /// Returns the connected members of this generation.
     pub(super) fn members(&self) -> impl Iterator<Item = (Member, &Peer)> {
         self.ctx.members_of(self.raft.generation())
     }
 
-    /// Those of them that may write: all others that anything rests on.
+    /// Returns the connected writers of this generation. Safety depends on no other connected
+    /// members.
     pub(super) fn writers(&self) -> impl Iterator<Item = (Member, &Peer)> {
         self.members().filter(|(_, peer)| peer.may_write)
     }
 
-    /// Whether anything may rest on what a connected peer has promised in this incarnation. On one that may only read
-    /// nothing does, unless it was a voter before: nothing is to be found out about it, and nobody else to be asked for
-    /// its sake, which it could have done without end.
+    /// Returns whether safety may depend on the votes or acknowledgements of this incarnation of a
+    /// connected peer.
+    ///
+    /// Safety does not depend on a read-only member, unless that member is still a voter. Such a
+    /// member needs no rollback check. Otherwise, it could make this node send hellos to all other
+    /// peers indefinitely.
     pub(super) fn may_have_promised(&self, member: &Member) -> bool {
         let peer = self.ctx.peers.get(&member.peer);
         peer.is_some_and(|peer| peer.may_write) || self.raft.configuration().is_voter(member)
@@ -409,7 +419,7 @@ impl Group {
         indexes.filter_map(|index| self.raft.log().entry(Index(index)))
     }
 
-    // ---- What is lent to Raft's rules ----
+    // ---- Shorthands for Raft and its context ----
 
     pub(super) fn event(&mut self, event: Event) {
         self.ctx.event(event);
@@ -435,9 +445,9 @@ impl Group {
         self.raft.append_own(&mut self.ctx, payload)
     }
 
-    // ---- Time ----
+    // ---- Timers ----
 
-    /// All that is due at some time, and why.
+    /// Returns all pending deadlines, each with a label.
     pub(super) fn timeouts(&self) -> impl Iterator<Item = (Instant, &'static str)> {
         let hello = self.contacts.values().map(|contact| contact.hello_at).min();
         let all = [
@@ -451,7 +461,7 @@ impl Group {
         all.chain(self.raft.timeouts())
     }
 
-    /// Does what Raft's rules want done by now.
+    /// Handles Raft's election and heartbeat timeouts.
     pub(super) fn raft_due(&mut self, now: Instant) {
         let may_stand = self.raft.may_write() && !self.recovering.has_promised();
         if self.raft.election_due(&mut self.ctx, now, may_stand) {
@@ -468,14 +478,14 @@ impl Group {
         self.note_leader(now);
     }
 
-    /// Panics where an invariant does not hold. Looks at all of the log where `fully`.
+    /// Panics if an invariant is violated. Scans the whole log if `fully` is set.
     pub(super) fn check(&self, fully: bool) {
         self.raft.check(fully);
         let now = (self.raft.generation(), self.raft.commit());
         let (generation, commit) = self.checked_commit.replace(now);
         assert!(
             generation != now.0 || commit <= now.1,
-            "the commit index has fallen from {commit} to {}",
+            "the commit index decreased from {commit} to {}",
             now.1
         );
     }

@@ -1,7 +1,7 @@
-//! Whether this node may be stopped now, for whoever restarts the nodes of a group one after the other.
+//! Decides whether a node may be stopped during a rolling restart.
 //!
-//! The leader says so to one member at a time, while all others keep up. The next one waits until as many are there again, or
-//! until the time that the leader has given has passed.
+//! The leader grants permission to one member at a time, and only while all members are caught up.
+//! The next member waits until as many members are caught up again, or until the grant has expired.
 
 use smalti_base::time::{Duration, Instant};
 
@@ -9,16 +9,16 @@ use super::state::Group;
 use crate::raft::Context;
 use crate::{LeadershipPreference, Member, Message, Run, StorageClass};
 
-/// How long a member has to stop and come back before another one may.
+/// The time that a member has to stop and return before another member may stop.
 const GRANTED_FOR: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(crate) struct Stopping {
-    /// When the leader is asked next, for a member that waits to be stopped.
+    /// The time of the next request to the leader, if this member is waiting for permission.
     ask_at: Option<Instant>,
-    /// It may be stopped until then.
+    /// The time at which this member's permission expires.
     until: Option<Instant>,
-    /// What this member has granted as the leader.
+    /// The permission that this member has granted as the leader.
     grant: Option<Grant>,
     /// A request that woke this leader, and the time at which its sender repeats it. The leader
     /// grants it as soon as the followers have replied, so that an idle group is not slower.
@@ -28,33 +28,34 @@ pub(crate) struct Stopping {
 #[derive(Clone, Copy, Debug)]
 struct Grant {
     member: Member,
-    /// The run that it was in. A durable member comes back as the same one, in another run.
+    /// The member's run at the time of the grant. A durable member returns as the same member in a
+    /// new run.
     run: Run,
     until: Instant,
-    /// How many kept up by then.
+    /// The number of caught-up members at the time of the grant.
     count: usize,
-    /// It has stopped since.
+    /// Whether the member has stopped since the grant.
     has_gone: bool,
 }
 
-/// The run that a connected member is in.
+/// Returns the current run of a connected member.
 fn run_of(ctx: &Context, member: &Member) -> Option<Run> {
     let peer = ctx.peers.get(&member.peer)?;
     (peer.incarnation == Some(member.incarnation)).then_some(peer.run)
 }
 
 impl Group {
-    /// The node waits until it may be stopped.
+    /// Starts to request permission to stop.
     pub(super) const fn ask_to_stop(&mut self, now: Instant) {
         self.stopping.ask_at = Some(now);
     }
 
-    /// Whether it may be stopped now.
+    /// Returns whether this node may be stopped now.
     pub(super) fn may_stop(&self, now: Instant) -> bool {
         self.stopping.until.is_some_and(|until| now < until)
     }
 
-    /// When something about that is due.
+    /// Returns the time of the next request or of the permission's expiry.
     pub(super) fn stopping_due_at(&self) -> Option<Instant> {
         let Stopping { ask_at, until, .. } = &self.stopping;
         [*ask_at, *until].into_iter().flatten().min()
@@ -85,15 +86,15 @@ impl Group {
         }
     }
 
-    /// The leader has granted it.
+    /// Handles the leader's permission to stop.
     pub(super) fn on_may_stop(&mut self, now: Instant) {
         if self.stopping.ask_at.take().is_some() {
-            // Somewhat less than the leader has given, for the way of the message.
+            // Expire earlier than the leader's grant, to allow for the message delay.
             self.stopping.until = Some(now + GRANTED_FOR / 2);
         }
     }
 
-    /// A member asks whether it may be stopped.
+    /// Handles a member's request for permission to stop.
     pub(super) fn on_ask_to_stop(&mut self, now: Instant, from: Member) {
         let is_waking = self.raft.leading().is_some_and(|leading| leading.is_asleep);
         if !self.try_grant_stop(now, from) && is_waking {
@@ -112,7 +113,7 @@ impl Group {
         is_granted
     }
 
-    /// Whether `member` may be stopped: then no other one may for a while.
+    /// Grants `member` exclusive permission to stop if that is safe, and returns whether it did.
     fn grant_stop(&mut self, now: Instant, member: Member) -> bool {
         let Some(count) = self.all_keep_up(now) else {
             return false;
@@ -128,9 +129,9 @@ impl Group {
             }
         }
         let can_go_on = match self.config.storage {
-            // It comes back with its vote.
+            // A durable member returns with its log and its vote.
             StorageClass::Durable => true,
-            // Another one has to have what it has.
+            // Another member must store a copy of the data.
             StorageClass::Volatile => count > 1,
         };
         if can_go_on {
@@ -145,11 +146,13 @@ impl Group {
         can_go_on
     }
 
-    /// How many members may vote, this one among them, if all of them keep up and nothing is under way.
+    /// Returns the number of members that may vote, including this leader. Returns `None` unless
+    /// all of them are caught up and the group is stable.
     fn all_keep_up(&self, now: Instant) -> Option<usize> {
         let leading = self.raft.leading()?;
         let timeout = self.config.election_timeout;
-        // After a sleep it is not known yet whether the groups of the others live, and not only their nodes.
+        // After quiescence, a live node does not imply that its member of this group is still
+        // running. Each member must respond first.
         let has_answered = |round| !leading.is_asleep && round >= leading.awake_in;
         let is_settled = self.raft.has_committed_in_term()
             && self.raft.is_stable()

@@ -1,7 +1,8 @@
-//! The survey of a generation that has no leader: what is left of it, and what follows.
+//! Evaluates a round of recovery probes for a generation that has no leader.
 //!
-//! Pure: [`Survey::judge`] looks at what the members and the later incarnations of lost ones have answered, and decides
-//! nothing by itself. [`recovering`](super::recovering) asks, and does what the finding calls for.
+//! [`Survey::judge`] is a pure function of the answers from the members and from the later
+//! incarnations of failed members. The [`recovery`](super::recovery) module sends the probes and
+//! acts on the outcome.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,78 +12,78 @@ use smalti_base::mutant;
 
 use crate::{Config, Generation, Member, Part, Position, Remains};
 
-/// What a peer has answered, and who it was.
+/// A peer's answer to a probe.
 #[derive(Clone, Debug)]
 pub(crate) struct Answer {
     pub(crate) member: Member,
-    /// The generation that it belongs to.
+    /// The generation to which the peer belongs.
     pub(crate) generation: Option<Generation>,
     pub(crate) remains: Remains,
 }
 
 impl Answer {
-    /// Whether it is of a [former member](super::former), which has left for good and says so.
+    /// Returns whether the answer comes from a node that reports its own permanent departure.
     fn is_of_former_member(&self) -> bool {
         let mut departed = self.remains.departed.iter();
         departed.any(|it| it.peer == self.member.peer)
     }
 }
 
-/// All that one round of questions has brought.
+/// The results of one probe round.
 pub(crate) struct Survey<'a> {
     pub(crate) config: &'a Config,
     pub(crate) of: Generation,
     pub(crate) me: Member,
-    /// Our own part.
+    /// The local member's own answer.
     pub(crate) ours: &'a Remains,
-    /// The entry that was asked about.
+    /// The log position that the probe queried.
     pub(crate) floor: Position,
-    /// The incarnations that were named before the round began. An answer tells nothing of one named later: the incarnation
-    /// that has answered may be older than that.
+    /// The incarnations that were named before the round began. An answer proves nothing about an
+    /// incarnation that was named later, because the answering incarnation may be the older one.
     pub(crate) known: &'a BTreeSet<Member>,
     pub(crate) answers: &'a BTreeMap<PeerId, Answer>,
-    /// Members that were asked and have not answered.
+    /// The members that were probed and have not answered.
     pub(crate) silent: &'a BTreeSet<Member>,
     /// The peers that another process has replaced under the same name, each with that process.
     pub(crate) successors: &'a BTreeMap<PeerId, PeerId>,
 }
 
-/// What a round has found out.
+/// The outcome of a probe round.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Finding {
-    /// It has a leader, or can elect one.
+    /// The generation has a leader or can elect one.
     GoesOn,
-    /// A member knows of a later entry that was committed, or nobody has the one that was asked about: all are to be
-    /// asked for this one.
+    /// The probe must be repeated for this position. Either a member knows of a later committed
+    /// entry, or no member has the queried entry.
     OtherFloor(Position),
-    /// It cannot go on with those that have answered.
+    /// The members that answered cannot elect a leader.
     Stands(Left),
 }
 
-/// The members that are left of a generation that cannot elect a leader.
+/// The surviving members of a generation that cannot elect a leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Left {
-    /// Those that take part.
+    /// The members of the generation that answered, including the local member.
     pub(crate) participants: BTreeSet<Member>,
-    /// Incarnations that are over for certain.
+    /// The incarnations that have certainly ended.
     pub(crate) gone: BTreeSet<Member>,
-    /// Those that neither take part nor are gone for certain.
+    /// The members that neither participate nor have certainly ended.
     pub(crate) missing: BTreeSet<Member>,
-    /// Somebody has a log, and so knows who might go on.
+    /// Whether any participant has a log, and therefore knows the voters.
     pub(crate) can_judge: bool,
-    /// The recovery candidate: it has the log that the others would go on from.
+    /// The recovery candidate, from whose log the next generation would continue.
     pub(crate) candidate: Member,
 }
 
 impl Left {
-    /// Whether it is certain that nobody can ever go on.
+    /// Returns whether the generation can certainly never elect a leader again.
     pub(crate) fn is_proved(&self) -> bool {
         self.can_judge && self.missing.is_empty()
     }
 }
 
 impl Survey<'_> {
-    /// What all that follows from.
+    /// Determines the outcome of the round.
     pub(crate) fn judge(&self) -> Finding {
         let parts = self.parts();
         let rolled_back = self.rolled_back();
@@ -97,8 +98,9 @@ impl Survey<'_> {
         }
         let commits = parts.values().map(|part| part.commit);
         let highest = commits.max_by_key(|commit| commit.index);
-        // The member that knew of the entry that was asked about may have begun another incarnation since. Where nobody has it any more nobody
-        // would be fit, and an empty log as good as any.
+        // The member that knew the queried entry may have started a new incarnation since. If no
+        // member has the entry, no member would be eligible, and an empty log would be as good as
+        // any other.
         let is_lost = !parts.values().any(|part| part.has_floor);
         if let Some(highest) = highest.filter(|it| it.index > self.floor.index || is_lost) {
             return Finding::OtherFloor(highest);
@@ -111,8 +113,9 @@ impl Survey<'_> {
             called.extend(remains.part.iter().flat_map(|part| &part.named));
         }
         let absent: BTreeSet<Member> = called.difference(&participants).copied().collect();
-        // A member that has left names those that it knew. One that has begun anew has forgotten them, and may have known of others that
-        // came later: then nothing is proved by those who had left before.
+        // A departed member names the members that it knew. A member that has restarted without its
+        // state has forgotten them, and may have known members that joined later. In that case, the
+        // answers of members that departed earlier prove nothing.
         let heeds_former = !absent.iter().any(|it| self.has_forgotten(it))
             || mutant!(self.config, FormerBesideForgetful);
         let (gone, missing) = absent
@@ -135,15 +138,18 @@ impl Survey<'_> {
         others.chain(ours).collect()
     }
 
-    /// Those that are known to have been rolled back.
+    /// Returns the members whose store is known to have been rolled back.
     fn rolled_back(&self) -> BTreeSet<Member> {
         let others = self.answers.values().map(|answer| &answer.remains);
         let all = others.chain([self.ours]);
         all.flat_map(|it| it.rolled_back.iter().copied()).collect()
     }
 
-    /// Whether the peer of an incarnation that is over knows nothing of the group any more. Where it has gone over to a generation
-    /// that was recovered from this one, nobody creates another: all that can be proved is that ours may go there as well.
+    /// Returns whether the peer of an ended incarnation has lost all knowledge of the group.
+    ///
+    /// Returns `false` if the peer has switched to a generation that was recovered from this one.
+    /// No member then creates another generation, so the proof only allows this member to switch
+    /// too.
     fn has_forgotten(&self, incarnation: &Member) -> bool {
         let remains = if incarnation.peer == self.me.peer {
             self.ours
@@ -170,9 +176,10 @@ impl Survey<'_> {
         (!is_reachable || mutant!(self.config, SuccessorOfReachableMember)).then_some(successor)
     }
 
-    /// Whether an incarnation is over, or never belonged to the generation.
+    /// Returns whether an incarnation has ended or never belonged to the generation.
     fn is_over(&self, incarnation: &Member, heeds_former: bool) -> bool {
-        // The member that asks lives now: another incarnation of the same peer that is named was before it.
+        // The probing member is alive, so any other named incarnation of the same peer is an
+        // earlier one.
         if incarnation.peer == self.me.peer {
             return *incarnation != self.me;
         }
@@ -190,14 +197,17 @@ impl Survey<'_> {
             return false;
         };
         let is_another = answer.member != *incarnation;
-        // An incarnation belongs to one generation, and leaves it only to become another.
+        // An incarnation belongs to only one generation. A node that leaves a generation starts a
+        // new incarnation.
         let is_elsewhere = answer.generation.is_some_and(|of| of != self.of);
         self.known.contains(incarnation) && (is_another || is_elsewhere)
     }
 
-    /// The member to go on from. It has the greatest log, as elections compare them, of those that have all that anybody is
-    /// known to have committed. The greatest log of all may lack that: its last entries may be of a leader that never
-    /// committed anything.
+    /// Returns the member from whose log the next generation continues.
+    ///
+    /// The candidate has the most up-to-date log, by Raft's election rule, among the members that
+    /// have every entry known to be committed. The most up-to-date log overall may lack such an
+    /// entry, because its last entries may come from a leader that never committed anything.
     fn candidate(&self, parts: &BTreeMap<Member, &Part>) -> Member {
         let fit = parts.iter().filter(|(_, part)| part.has_floor);
         let best = fit.max_by_key(|(member, part)| {
@@ -210,9 +220,12 @@ impl Survey<'_> {
     }
 }
 
-/// Those that stand for election. A learner may be the only one that has a change of voters by which others would be a
-/// majority, and they have not: nobody is ever elected, and to wait for it would be to wait for ever. It stands only where one
-/// that stands needs its vote, and has a log that ends earlier.
+/// Returns the members that would campaign in an election.
+///
+/// A learner may be the only member that has a configuration change under which the survivors would
+/// form a quorum. The voters lack that change, so no leader would ever be elected, and waiting for
+/// one would block forever. A learner campaigns only if a campaigning member needs its vote and has
+/// a less up-to-date log.
 fn who_stand(parts: &BTreeMap<Member, &Part>) -> BTreeSet<Member> {
     let mut by_log: Vec<(&Member, &&Part)> = parts.iter().collect();
     by_log.sort_by_key(|(_, part)| part.last);
@@ -229,7 +242,7 @@ fn who_stand(parts: &BTreeMap<Member, &Part>) -> BTreeSet<Member> {
     standing
 }
 
-/// Whether so many of those that take part would vote for `candidate` that it would be elected.
+/// Returns whether a quorum of the participants would vote for `candidate`.
 fn could_win(
     candidate: &Member,
     parts: &BTreeMap<Member, &Part>,
@@ -240,8 +253,8 @@ fn could_win(
     };
     let would_vote = |voter: &Member| {
         let part = parts.get(voter);
-        // Those who know that it was rolled back do not count its vote, nor vote for it. Others may; but to wait for them could
-        // be to wait for ever.
+        // Members that know of a rollback neither count the affected member's vote nor vote for it.
+        // Other members might, but waiting for them could block forever.
         part.is_some_and(|part| part.last <= own.last) && !rolled_back.contains(voter)
     };
     own.change.is_quorum(own.voters.iter(), would_vote) && !rolled_back.contains(candidate)
@@ -305,7 +318,7 @@ mod tests {
         }
     }
 
-    /// What 1 in its first incarnation finds out where others answer so.
+    /// Evaluates `answers` on the first incarnation of peer 1.
     fn judge(ours: &Remains, floor: Position, answers: &[(Member, u8, Remains)]) -> Finding {
         judge_by(&Config::default(), ours, floor, answers)
     }
@@ -346,7 +359,8 @@ mod tests {
         }
     }
 
-    /// Whether 1 goes on where 2 has left for good and 3 has begun anew, with nothing.
+    /// Returns whether peer 1 can prove quorum loss if peer 2 has left permanently and peer 3 has
+    /// restarted without state.
     fn goes_on_beside_one_that_has_forgotten(config: &Config) -> bool {
         let ours = part(at(9, 2), at(8, 2), &[1, 2, 3]);
         let former = Remains {
@@ -361,9 +375,9 @@ mod tests {
 
     #[test]
     fn who_has_left_proves_nothing_beside_one_that_has_forgotten() {
-        // After 2 had left, 3 may have taken in others, which have all that was written since.
+        // After 2 left, 3 may have admitted other members, which store all later writes.
         assert!(!goes_on_beside_one_that_has_forgotten(&Config::default()));
-        // Both have left: those that had come by then are named.
+        // Both peers have left, and name the members that had joined by then.
         let ours = part(at(9, 2), at(8, 2), &[1, 2, 3]);
         let former = |peer: u8, knows: &[u8]| Remains {
             departed: vec![member(peer, 1)],
@@ -378,7 +392,7 @@ mod tests {
             let left = left(judge(&ours, at(8, 2), &others));
             assert_eq!(left.missing, first(missing).into_iter().collect());
         }
-        // 3 has gone on from the group, and 1 may follow.
+        // 3 has switched to a recovered generation, and 1 may follow.
         let goes_on = Remains {
             has_gone_over: true,
             ..nothing()
@@ -472,14 +486,14 @@ mod tests {
 
     #[test]
     fn who_can_elect_a_leader_is_left_alone() {
-        // Schedule D1b: 4 alone knows of the voters 1 and 3, and 1 has begun another incarnation.
+        // Schedule D1b: only 4 knows of the voters 1 and 3, and 1 has started a new incarnation.
         let ours = part(at(5, 1), at(4, 1), &[1, 2, 3]);
         let two = part(at(5, 1), at(4, 1), &[1, 2, 3]);
         assert_eq!(
             judge(&ours, at(4, 1), &[(member(2, 1), OF, two)]),
             Finding::GoesOn
         );
-        // Schedule D4: 1 alone has the change that removes 2, and 3 is gone.
+        // Schedule D4: only 1 has the configuration change that removes 2, and 3 has failed.
         let ours = part(at(6, 1), at(5, 1), &[1, 3]);
         let others = [
             (member(2, 1), OF, part(at(5, 1), at(5, 1), &[1, 2, 3])),
@@ -488,7 +502,7 @@ mod tests {
         let found = left(judge(&ours, at(5, 1), &others));
         assert!(found.is_proved());
         assert_eq!(found.candidate, member(1, 1));
-        // Were its log no longer than that of 2, 2 would be elected.
+        // If the log of 1 were no longer than the log of 2, then 2 would be elected.
         let ours = part(at(5, 1), at(5, 1), &[1, 3]);
         assert_eq!(judge(&ours, at(5, 1), &others), Finding::GoesOn);
         let mut hears = part(at(5, 1), at(5, 1), &[1, 2, 3]);
@@ -514,7 +528,8 @@ mod tests {
 
     #[test]
     fn who_never_stands_for_election_is_not_waited_for() {
-        // By what 5 has 1 and 2 are a majority; by what they have they need one of 3 and 4.
+        // In the configuration of 5, members 1 and 2 form a quorum. In their own configuration,
+        // they also need 3 or 4.
         let ours = part(at(5, 1), at(5, 1), &[1, 2, 3, 4]);
         let others = |voters| {
             [
@@ -532,7 +547,8 @@ mod tests {
 
     #[test]
     fn a_learner_that_is_needed_and_has_the_best_log_is_waited_for() {
-        // 3 is silent. 1 alone has a change that makes a voter of 4, which has later entries of another leader.
+        // 3 is unreachable. Only 1 has the change that promotes 4, and 4 has later entries from
+        // another leader.
         let ours = part(at(7, 1), at(5, 1), &[1, 2, 3, 4]);
         let others = |last| {
             [
@@ -541,7 +557,7 @@ mod tests {
             ]
         };
         assert_eq!(judge(&ours, at(5, 1), &others(at(6, 2))), Finding::GoesOn);
-        // It does not stand where nobody needs its vote.
+        // The learner does not campaign if no candidate needs its vote.
         let mut ours = ours;
         ours.part.as_mut().unwrap().voters = first(&[1, 3, 5]);
         let finding = judge(&ours, at(5, 1), &others(at(6, 2)));
@@ -550,7 +566,7 @@ mod tests {
 
     #[test]
     fn who_was_rolled_back_is_neither_elected_nor_elects() {
-        // 3 is gone. 1 knows that 2 was rolled back; 2 does not.
+        // 3 has failed. 1 knows that 2 was rolled back, but 2 does not.
         let mut ours = part(at(5, 1), at(5, 1), &[1, 2, 3]);
         let gone = (member(3, 2), 0, nothing());
         let others = [(member(2, 1), OF, ours.clone()), gone];
@@ -569,7 +585,7 @@ mod tests {
 
     #[test]
     fn the_candidate_has_all_that_is_known_to_be_committed() {
-        // 4 has a later entry of a leader that never committed it, in the place of one that 1 knows committed.
+        // 4 has an uncommitted entry from a later term at an index that 1 knows to be committed.
         let ours = part(at(5, 1), at(5, 1), &[1, 2, 3]);
         let others = |has_floor| {
             let mut four = part(at(5, 2), at(4, 1), &[1, 2, 3]);
@@ -587,7 +603,8 @@ mod tests {
 
     #[test]
     fn an_entry_that_nobody_has_any_more_makes_nobody_fit_to_go_on_from_nothing() {
-        // The member that knew of entry 9 has begun another incarnation since; 4 has the best log that is left, and 1 none.
+        // The member that knew of entry 9 has started a new incarnation. 4 has the best remaining
+        // log, and 1 has none.
         let mut empty = part(Position::ZERO, Position::ZERO, &[]);
         empty.part.as_mut().unwrap().has_floor = false;
         let mut four = part(at(5, 1), at(4, 1), &[2, 3, 4]);

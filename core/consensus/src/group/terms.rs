@@ -1,4 +1,7 @@
-//! The options that members must share: compared when two nodes meet, and in the log where applying it depends on them.
+//! The options that all members must share.
+//!
+//! Two nodes compare these options in their hellos. Options that affect how entries are applied are
+//! also recorded in the log.
 
 use smalti_base::id::{PeerId, UniqueId};
 use smalti_base::mutant;
@@ -8,20 +11,20 @@ use super::state::{Contact, Group};
 use crate::raft::Peer;
 use crate::{Difference, Entry, Event, Generation, Hello, Member, Payload, Rules, Terms};
 
-/// What this node has and knows, whatever the group has.
+/// The state machine and the rules that this node supports.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Own {
-    /// Names its state machine.
+    /// The signature of the node's state machine.
     pub(super) machine: UniqueId,
-    /// The latest release of the rules that it knows.
+    /// The latest release of the rules that the node supports.
     pub(super) knows: u16,
 }
 
-/// The release in force where nobody can say which one all voters know.
+/// The release that is used if the releases that the voters support are unknown.
 const FIRST_RELEASE: u16 = 1;
 
 impl Own {
-    /// Why this node cannot apply the entry, where it names rules that are not its own.
+    /// Returns why this node cannot apply `entry`, if the entry specifies incompatible rules.
     pub(super) fn difference_from(self, entry: &Entry) -> Option<Difference> {
         let rules = match &entry.payload {
             Payload::Genesis(genesis) => &genesis.rules,
@@ -33,7 +36,7 @@ impl Own {
 }
 
 impl Group {
-    /// What this node says of its options.
+    /// Returns the options that this node announces in its hello.
     pub(super) fn terms(&self) -> Terms {
         let rules = self.rules.filter(|_| self.raft.generation().is_some());
         Terms {
@@ -44,10 +47,12 @@ impl Group {
         }
     }
 
-    /// Whether the peer and this node can be members of one group. Tells once where they differ.
+    /// Returns whether the peer and this node can be members of the same group. Reports each
+    /// difference once.
     ///
-    /// Where they cannot, neither counts the other. Which of the two was started with a wrong option nobody can tell, so neither stops:
-    /// one without a generation [waits](Self::meets_another) until the other has gone, or has been started anew.
+    /// Incompatible nodes ignore each other. Neither node stops, because neither can determine
+    /// which one is misconfigured. A node without a generation [waits](Self::meets_another) until
+    /// the other node has disconnected or restarted.
     pub(super) fn agrees_with(
         &mut self,
         now: Instant,
@@ -73,8 +78,9 @@ impl Group {
         agrees
     }
 
-    /// Whether a member of a group with this key and other options is connected. Then this node creates no group: it would be an empty
-    /// one beside that.
+    /// Returns whether a writer with incompatible options is connected and belongs to a generation.
+    /// This node must then not create the group, because it would create a second, empty
+    /// generation.
     pub(super) fn meets_another(&self) -> bool {
         self.contacts.iter().any(|(id, contact)| {
             let differs = contact.difference.is_some();
@@ -83,7 +89,7 @@ impl Group {
         })
     }
 
-    /// Takes back what was known of a peer, as if it had not said who it is.
+    /// Resets the state of a peer as if the peer had not sent a hello.
     fn forget(&mut self, now: Instant, id: PeerId) {
         let Some(peer) = self.ctx.peers.get(&id) else {
             return;
@@ -104,13 +110,14 @@ impl Group {
         let contact = Contact {
             difference,
             is_formed,
-            // Not at once: the peer may answer each hello by one.
+            // Delay the next hello, because the peer may answer each hello with another one.
             ..Contact::new(now + self.config.heartbeat_interval)
         };
         self.contacts.insert(id, contact);
     }
 
-    /// The latest release of the rules that all of `members` know; `None` where that is not known of one of them.
+    /// Returns the latest release of the rules that all `members` support, or `None` if the release
+    /// of any member is unknown.
     fn release_of(&self, members: impl IntoIterator<Item = Member>) -> Option<u16> {
         let known = |voter: Member| {
             if voter == self.raft.me() {
@@ -131,19 +138,21 @@ impl Group {
         self.own_rules(release)
     }
 
-    /// The rules of a generation that goes on from the present one.
+    /// Returns the rules of a generation that continues the current one.
     pub(super) fn rules_of_recovery(&self) -> Rules {
         let release = self.rules.map_or(FIRST_RELEASE, |rules| rules.release);
         self.own_rules(release)
     }
 
-    /// Those of this release that the settings of this node ask for.
+    /// Returns the rules of `release` with this node's settings.
     const fn own_rules(&self, release: u16) -> Rules {
         Rules::new(release, self.own.machine, &self.config)
     }
 
-    /// A leader whose settings are not those in force puts its own in force. What applying an entry does must not depend on the
-    /// settings of the member that applies it: the log says from which entry on they hold.
+    /// Appends the leader's rules if they differ from the active rules.
+    ///
+    /// The effect of an entry must not depend on the settings of the member that applies it. The
+    /// log therefore records the index from which each set of rules applies.
     pub(super) fn settle_rules(&mut self) {
         let Some(in_force) = self.rules.filter(|_| self.takes_commands()) else {
             return;
@@ -151,15 +160,16 @@ impl Group {
         let Some(leading) = self.raft.leading() else {
             return;
         };
-        // All that earlier leaders have appended is applied then.
+        // This ensures that all entries of earlier leaders have been applied.
         let is_applied = self.applied >= self.raft.commit().max(leading.ruled_at);
         if !self.raft.has_committed_in_term() || !is_applied {
             return;
         }
         let voters = self.raft.configuration().voters.iter().copied();
-        // Learners as well: they would stop.
+        // Learners count too, because they would stop at an unsupported release.
         let members = voters.chain(self.writers().map(|(member, _)| member));
-        // It never falls: kinds of entries may follow that the former release does not know.
+        // The release never decreases, because entries may follow that an earlier release does not
+        // support.
         let release = self.release_of(members).max(Some(in_force.release));
         let release = release.unwrap_or(in_force.release);
         let wanted = self.own_rules(release);

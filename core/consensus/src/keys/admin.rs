@@ -11,7 +11,7 @@ use super::{GroupKey, PublicKey, WriteAccess, WriteKey, WriteVerifier};
 /// The group and the connection for which a proof is valid.
 #[derive(Clone, Copy, Debug)]
 pub struct AdminSession {
-    /// The group that the command applies to.
+    /// The group to which the command applies.
     pub group: GroupId,
     /// The TLS exporter of the connection, which prevents replay on another connection.
     pub exporter: [u8; 32],

@@ -23,8 +23,11 @@ use super::WriteVerifier;
 /// `Display` shows the name of a named key, and otherwise a prefix of the public group id.
 ///
 /// # Examples
+///
 /// ```
-/// # use smalti_consensus::keys::GroupKey;
+/// # mod smalti { pub use smalti_consensus::keys::GroupKey; }
+/// use smalti::GroupKey;
+///
 /// let public = GroupKey::named("sequencer");
 /// assert_eq!(public.to_string(), "sequencer");
 ///
@@ -41,20 +44,32 @@ pub struct GroupKey {
 }
 
 impl GroupKey {
-    /// Memory that stretching a text takes, in KiB.
+    /// The Argon2id memory cost for deriving a key from a passphrase, in KiB.
     pub const KDF_MEMORY_KIB: u32 = 64 * 1_024;
-    /// Passes over that memory.
+    /// The number of Argon2id passes.
     pub const KDF_PASSES: u32 = 3;
-    /// Lanes of that memory.
+    /// The Argon2id degree of parallelism.
     pub const KDF_LANES: u32 = 4;
 
     /// Creates a key from a public name. Every node of the network can join the group.
     ///
-    /// **The name is not a secret.** It is the group's default name in logs, metrics and
-    /// inspections. Joining fails if the name is empty.
+    /// **The name is not a secret.** The name appears as the group's default name in logs, metrics
+    /// and inspections. Joining fails if the name is empty.
     ///
     /// The name must be a constant, so a secret that was read at run time is not accepted. For a
     /// public name that is computed at run time, use `GroupKey::from(UniqueId::from(name))`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # mod smalti { pub use smalti_consensus::keys::GroupKey; }
+    /// use smalti::GroupKey;
+    ///
+    /// let key = GroupKey::named("orders");
+    /// assert_eq!(key.to_string(), "orders");
+    /// ```
+    ///
+    /// Passing a secret as the name does not compile:
     ///
     /// ```compile_fail,E0597
     /// # use smalti_consensus::keys::GroupKey;
@@ -79,6 +94,16 @@ impl GroupKey {
     /// The group id is public and the salt is constant, so a weak passphrase can be guessed
     /// offline. A trailing line ending is ignored. Joining fails if the secret is empty or only
     /// whitespace.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # mod smalti { pub use smalti_consensus::keys::GroupKey; }
+    /// use smalti::GroupKey;
+    ///
+    /// let key = GroupKey::from_secret(&std::env::var("GROUP_SECRET")?);
+    /// # Ok::<(), std::env::VarError>(())
+    /// ```
     #[must_use]
     pub fn from_secret(secret: &str) -> Self {
         let mut key = Self::from_bytes([0; 32]);
@@ -100,13 +125,14 @@ impl GroupKey {
         self.bytes == [0; 32]
     }
 
-    /// The key with these bytes, which must be random: they are not stretched.
+    /// Creates a key from 32 bytes, which must be secret and uniformly random. No key derivation is
+    /// applied.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self { bytes, name: None }
     }
 
-    /// A key drawn from `rng`, which must be seeded by a secret.
+    /// Generates a key with `rng`, which must be cryptographically secure and have a secret seed.
     #[must_use]
     pub fn from_rng(rng: &mut impl Rng) -> Self {
         let mut key = Self::from_bytes([0; 32]);
@@ -114,16 +140,17 @@ impl GroupKey {
         key
     }
 
-    /// The bytes of the key, to be handed to other members. Anybody who has them is a member: keep them secret.
+    /// Returns the bytes of the key, for distribution to other members. Keep them secret, because
+    /// any node that has them can join the group.
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.bytes
     }
 
-    /// The id of the group of those who know the key: of all of them, or, where `writers` is given, of the one to which only those
-    /// write who know its secret. Nothing else is part of it, so that every option of a group may change, and every default.
+    /// Returns the id of the group with this key and the write verifier `writers`.
     ///
-    /// It is public, and two groups of one key cannot be told to have it in common.
+    /// The id depends on nothing else, so all other options of a group and their defaults can
+    /// change. The id is public, and does not reveal whether two groups share a key.
     #[must_use]
     pub fn group_id(&self, writers: Option<&WriteVerifier>) -> GroupId {
         self.public_key(writers).group_id()
@@ -142,7 +169,7 @@ impl GroupKey {
         SecretKey::from_bytes(*self.derive("smalti 1 signing key of a group"))
     }
 
-    /// A value for `purpose` that tells nothing of the key, nor of the value for any other purpose.
+    /// Derives a subkey for `purpose`, which reveals nothing about this key or about other subkeys.
     pub(crate) fn derive(&self, purpose: &str) -> Zeroizing<[u8; 32]> {
         Zeroizing::new(blake3::derive_key(purpose, &self.bytes))
     }
@@ -229,7 +256,7 @@ pub(super) fn of_text(text: &str, salt: &[u8], key: &mut [u8; 32]) {
     let params = params.expect("the parameters are constants within Argon2's limits");
     Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
         .hash_password_into(text.as_bytes(), salt, key)
-        .expect("text, salt and output lie within Argon2's limits");
+        .expect("the passphrase, salt and output lengths are within Argon2's limits");
 }
 
 #[cfg(test)]
@@ -244,7 +271,7 @@ mod tests {
     #[test]
     fn every_member_comes_to_the_same_key() {
         let key = GroupKey::from_secret("correct horse battery staple");
-        // A change of the derivation parts members of one secret.
+        // Changing the derivation would separate members that share a secret.
         assert_eq!(
             Digest::from_bytes(*key.as_bytes()).to_string(),
             "bdf6323f5dabd7a88720848df15e68844b8f3dddbc309b7a01492b1119f5eaf7"
@@ -304,7 +331,7 @@ mod tests {
             key.group_id(Some(&writers[1])),
         ];
         assert_eq!(BTreeSet::from(ids).len(), ids.len());
-        // A change of the derivation hides the groups that a data directory has.
+        // Changing the derivation would hide the groups in existing data directories.
         assert_eq!(
             ids[0].to_string(),
             "73222b680ab4cfe842a5987360867b6a3dd0f62b2717d38deb3de0404d927a9d"

@@ -1,4 +1,4 @@
-//! The keys of a group, and its id, which follows from them.
+//! The keys of a group, and the group id that is derived from them.
 
 mod admin;
 mod key;

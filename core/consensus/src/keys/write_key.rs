@@ -1,4 +1,4 @@
-//! The secret that those share who may write to a group, and what everybody checks them by.
+//! The secret key of a group's writers, and the public key that verifies them.
 
 use std::fmt;
 
@@ -8,25 +8,30 @@ use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
 use super::key::{of_name, of_text};
 
-/// What those share who may write to a group, and its other members do not know: 32 bytes. Erased from memory when
-/// dropped, never shown by `Debug`, never sent.
+/// The 32-byte secret that authorizes a member to write to a group.
 ///
-/// A writer proves to know it by a signature. Members check that by the [`WriteVerifier`], with which nobody can
-/// pose as a writer; all of them are given the same, so it is public within the group.
+/// Members without this key are read-only. A writer proves that it has the key with a signature,
+/// which the other members check with the [`WriteVerifier`]. The verifier cannot be used to
+/// impersonate a writer, so all members can share it. The key is never sent, is erased from memory
+/// when it is dropped, and is not shown by `Debug`.
 ///
-/// The verifier allows offline guesses, so use a random secret. It must differ from the
+/// The verifier allows offline guessing, so use a random secret. The secret must differ from the
 /// [group key](super::GroupKey), which readers know.
 ///
+/// # Examples
+///
 /// ```
-/// # use smalti_consensus::keys::{WriteKey, WriteVerifier};
+/// # mod smalti { pub mod groups { pub use smalti_consensus::keys::*; } }
+/// use smalti::groups::{WriteKey, WriteVerifier};
 ///
 /// let secret = "7f83b1657ff1fc53b92dc18148a1d65dfc2d4b1fa3d677284addd200126d9069";
 /// let key = WriteKey::from_secret(secret);
-/// // Readers are told this, in plain text if need be.
+///
+/// // The verifier is not secret, so it can be sent to readers in plain text.
 /// let text = key.verifier().to_string();
 /// let verifier: WriteVerifier = text.parse()?;
 /// assert_eq!(verifier, key.verifier());
-/// # Ok::<(), smalti_base::id::ParseIdError>(())
+/// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone, Zeroize, ZeroizeOnDrop)]
 pub struct WriteKey([u8; 32]);
@@ -37,6 +42,16 @@ impl WriteKey {
     /// **Any node that knows or guesses the name can write.** The key only prevents a reader from
     /// writing by accident. The name must be a constant, so a secret that was read at run time is
     /// not accepted.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # mod smalti { pub mod groups { pub use smalti_consensus::keys::*; } }
+    /// use smalti::groups::WriteKey;
+    ///
+    /// let key = WriteKey::named("test-writers");
+    /// assert_eq!(key.verifier(), WriteKey::named("test-writers").verifier());
+    /// ```
     #[must_use]
     pub fn named(name: &'static str) -> Self {
         Self(of_name(UniqueId::from(name), "smalti 1 named write key"))
@@ -47,6 +62,16 @@ impl WriteKey {
     /// A secret of 64 hexadecimal digits is used directly. Any other string is hashed with
     /// Argon2id, with the cost and the rules of
     /// [`GroupKey::from_secret`](super::GroupKey::from_secret).
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # mod smalti { pub mod groups { pub use smalti_consensus::keys::*; } }
+    /// use smalti::groups::WriteKey;
+    ///
+    /// let key = WriteKey::from_secret(&std::env::var("WRITE_SECRET")?);
+    /// # Ok::<(), std::env::VarError>(())
+    /// ```
     #[must_use]
     pub fn from_secret(secret: &str) -> Self {
         let mut key = Self([0; 32]);
@@ -61,13 +86,14 @@ impl WriteKey {
         self.0 == [0; 32]
     }
 
-    /// The key with these bytes, which must be random: they are not stretched.
+    /// Creates a key from 32 bytes, which must be secret and uniformly random. No key derivation is
+    /// applied.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
-    /// A key drawn from `rng`, which must be seeded by a secret.
+    /// Generates a key with `rng`, which must be cryptographically secure and have a secret seed.
     #[must_use]
     pub fn from_rng(rng: &mut impl Rng) -> Self {
         let mut key = Self([0; 32]);
@@ -75,26 +101,28 @@ impl WriteKey {
         key
     }
 
-    /// The bytes of the key, to be handed to other writers. Anybody who has them may write: keep them secret.
+    /// Returns the bytes of the key, for distribution to other writers. Keep them secret, because
+    /// any member that has them can write.
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
 
-    /// What its proofs are checked by. Tells nothing of the key, but lets guesses at it be tested.
+    /// Returns the public key that verifies this key's signatures. The verifier does not reveal the
+    /// key, but allows guesses to be tested offline.
     #[must_use]
     pub fn verifier(&self) -> WriteVerifier {
         WriteVerifier(*self.signer().peer_id().as_bytes())
     }
 
-    /// A proof that somebody has said `message` who knows the key, for others who know it.
+    /// Returns a MAC of `message`, which only holders of this key can create or verify.
     pub(crate) fn authenticate(&self, message: &[u8]) -> Digest {
         let domain = "smalti 1 certificate of a log";
         let key = Zeroizing::new(blake3::derive_key(domain, &self.0));
         Digest::from_bytes(*blake3::keyed_hash(&key, message).as_bytes())
     }
 
-    /// What proofs are signed with: no key that anything else is signed with.
+    /// Returns the signing key for write proofs, which is derived for this purpose only.
     pub(crate) fn signer(&self) -> SecretKey {
         let seed = Zeroizing::new(blake3::derive_key("smalti 1 proof of a write key", &self.0));
         SecretKey::from_bytes(*seed)
@@ -107,26 +135,42 @@ impl fmt::Debug for WriteKey {
     }
 }
 
-/// What the members of a group check by who may write: the public half of a [`WriteKey`].
+/// The public half of a [`WriteKey`], with which members verify that a peer may write.
 ///
-/// Written as 64 hexadecimal digits.
+/// A read-only member needs the verifier to join a group that has a write key. `Display` and
+/// `FromStr` use 64 hexadecimal digits.
+///
+/// # Examples
+///
+/// ```
+/// # mod smalti { pub mod groups { pub use smalti_consensus::keys::*; } }
+/// use smalti::groups::{WriteKey, WriteVerifier};
+///
+/// // A writer publishes the verifier.
+/// let published = WriteKey::named("test-writers").verifier().to_string();
+///
+/// // A reader parses it from its configuration.
+/// let verifier: WriteVerifier = published.parse()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WriteVerifier([u8; 32]);
 
 impl WriteVerifier {
-    /// The verifier with these bytes. Whether they are one shows when something is verified.
+    /// Creates a verifier from the bytes of an Ed25519 public key. The bytes are not validated, but
+    /// an invalid key fails every verification.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
-    /// Its bytes: an Ed25519 public key (RFC 8032).
+    /// Returns the bytes of the Ed25519 public key (RFC 8032).
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
 
-    /// Checks that somebody has signed `message` who knows the key.
+    /// Verifies that a holder of the write key has signed `message`.
     pub(crate) fn verify(
         &self,
         message: &[u8],
@@ -138,35 +182,38 @@ impl WriteVerifier {
 
 smalti_base::text_and_serde!(impl [] for WriteVerifier, "write verifier");
 
-/// Who may write to a group, and whether this node may.
+/// A group's write policy and this node's write access.
 #[derive(Clone, Debug, Default)]
 pub enum WriteAccess {
-    /// All that know the group's key. Default.
+    /// Every node that knows the group key may write. This is the default.
     #[default]
     Open,
-    /// Nodes that prove to this verifier that they may; this node only reads.
+    /// Only holders of this verifier's write key may write. This node is read-only.
     Reader(WriteVerifier),
-    /// Nodes that know this key, as this node does.
+    /// Only holders of this write key may write. This node is one of them.
     Writer(WriteKey),
 }
 
-/// A node was given a write key, and a verifier that is not the key's.
+/// The error returned if a node is configured with a write key and the verifier of another key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the write key of this node has the verifier {of_key}, and it was given the verifier {given}: give one of the two, or the verifier of that key"
+    "the write key has the verifier {of_key}, which does not match the configured verifier \
+     {given}; set only one of them, or use the key's verifier"
 )]
 pub struct WriteKeyMismatch {
-    /// The verifier of the key.
+    /// The verifier of the configured write key.
     pub of_key: WriteVerifier,
-    /// The one that was given.
+    /// The configured verifier.
     pub given: WriteVerifier,
 }
 
 impl WriteAccess {
-    /// What a node may do that was given these. Of the two the key is enough.
+    /// Returns the access of a node with the given key and verifier. The verifier is optional if
+    /// the key is set.
     ///
     /// # Errors
-    /// Where they do not belong together.
+    ///
+    /// Returns an error if both are set and the verifier belongs to another key.
     pub fn new(
         key: Option<WriteKey>,
         verifier: Option<WriteVerifier>,
@@ -181,13 +228,13 @@ impl WriteAccess {
         }
     }
 
-    /// Whether this node may write.
+    /// Returns whether this node may write.
     #[must_use]
     pub const fn may_write(&self) -> bool {
         !matches!(self, Self::Reader(_))
     }
 
-    /// What writers are checked by; `None` where whoever is in the group may write.
+    /// Returns the group's verifier, or `None` if every member may write.
     #[must_use]
     pub fn verifier(&self) -> Option<WriteVerifier> {
         match self {
@@ -205,14 +252,15 @@ mod tests {
     #[test]
     fn every_writer_comes_to_the_same_verifier() {
         let key = WriteKey::from_secret("correct horse battery staple");
-        // A change of the derivation parts members of one secret.
+        // Changing the derivation would separate members that share a secret.
         assert_eq!(
             key.verifier().to_string(),
             "ed58e09cf7afc88913b18da837cf052a916adc6ab60ed5ba7d393dea090d2bb9"
         );
         let digits = smalti_base::id::hex::encode(key.as_bytes());
         assert_eq!(WriteKey::from_secret(&digits).verifier(), key.verifier());
-        // What the key of a group is that was made of the same text: whoever knows that does not know this one.
+        // The group key from the same passphrase must differ, so that it does not reveal the write
+        // key.
         let of_group = "bdf6323f5dabd7a88720848df15e68844b8f3dddbc309b7a01492b1119f5eaf7";
         assert_ne!(digits, of_group);
     }
@@ -224,7 +272,7 @@ mod tests {
         assert_eq!(key.verifier().verify(b"message", &signature), Ok(()));
         let other = WriteKey::from_bytes([2; 32]).verifier();
         assert_eq!(other.verify(b"message", &signature), Err(InvalidSignature));
-        // Not even with the same bytes as another kind of key.
+        // A node key with the same bytes cannot sign for the verifier either.
         let posing = SecretKey::from_bytes([1; 32]).sign(b"message");
         let verified = key.verifier().verify(b"message", &posing);
         assert_eq!(verified, Err(InvalidSignature));

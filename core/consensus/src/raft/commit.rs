@@ -1,4 +1,4 @@
-//! The commit index: the quorum, and what else has to be true before a leader counts on it.
+//! Advances the leader's commit index.
 
 use smalti_base::mutant;
 use smalti_base::time::Instant;
@@ -8,11 +8,12 @@ use super::leading::Leading;
 use super::state::{Raft, State};
 use crate::{Configuration, Index, Member};
 
-/// A learner that was waited for in vain is not waited for again during so many election timeouts.
+/// The number of election timeouts for which commits skip a learner that has timed out.
 const LEARNER_PAUSE: u32 = 10;
 
 impl Raft {
-    /// Commits what a majority has (Ongaro and Ousterhout 2014, sections 5.3 and 5.4).
+    /// Commits the entries that a quorum has replicated (Ongaro and Ousterhout 2014, sections 5.3
+    /// and 5.4).
     pub(crate) fn advance_commit(&mut self, ctx: &Context, now: Instant) {
         let (commit, own) = (self.commit, ctx.disk.durable_last());
         let State::Leader(leading) = &mut self.state else {
@@ -36,8 +37,8 @@ impl Raft {
         }
     }
 
-    /// How far a majority of the voters has the log. The leader counts itself by what is durable, like any other
-    /// (Ongaro 2014, section 10.2.1). A member that is no voter now does not count.
+    /// Returns the highest index that a quorum has replicated. Like any other voter, the leader
+    /// counts only its durable entries (Ongaro 2014, section 10.2.1). Non-voters do not count.
     fn reached_by_quorum(&self, ctx: &Context) -> Index {
         let State::Leader(leading) = &self.state else {
             return Index::ZERO;
@@ -56,15 +57,19 @@ impl Raft {
         }))
     }
 
-    /// An entry of an earlier term may be on a majority and still be overwritten (Ongaro and Ousterhout 2014, figure 8):
-    /// it is committed only with one of this term above it.
+    /// Returns whether the entry at `index` is from the current term. An older entry can be
+    /// overwritten even if a majority has it (Ongaro and Ousterhout 2014, figure 8), so it only
+    /// commits together with a later entry of the current term.
     fn is_of_term(&self, index: Index) -> bool {
         self.log.term_at(index) == Some(self.term) || mutant!(self.config, CommitOldTermByCount)
     }
 
-    /// How far learners have what a quorum of one or two voters has, up to `index`: so few are easily lost. Learners that keep
-    /// up are waited for, but not for long; and not those that may only read: nobody goes on from what they have. `None`
-    /// where nothing is to be committed by it yet.
+    /// Limits `index` to the entries that the learners have replicated. Returns `None` if that
+    /// leaves nothing to commit.
+    ///
+    /// A group of one or two voters easily loses all of them, so it waits briefly for its caught-up
+    /// learners. It does not wait for read-only members, because a recovery never continues from
+    /// their logs.
     fn reached_by_learners(
         &mut self,
         ctx: &Context,
@@ -80,7 +85,8 @@ impl Raft {
             let peer = ctx.peers.get(&member.peer);
             peer.is_none_or(|peer| peer.may_write)
         };
-        // A voter that is being removed is sent nothing before that is committed: it would be waited for in vain.
+        // An outgoing voter receives no entries until its removal has committed, so waiting for it
+        // would always time out.
         let before = (self.log.configured_at() > self.commit)
             .then(|| self.log.configuration_as_of(self.commit));
         let goes = |member: &Member| before.is_some_and(|before| before.is_voter(member));
@@ -96,7 +102,7 @@ impl Raft {
         let least = waited_for.map(|(_, progress)| progress.matched).min();
         match (least.filter(|least| *least < index), &mut leading.held) {
             (None, held) => *held = None,
-            // What all of them have by now need not wait for the rest, which is newer.
+            // Entries that all learners have replicated need not wait for newer ones.
             (Some(least), held) => {
                 let patience = now + timeout;
                 let (awaited, until) = held.get_or_insert((index, patience));
@@ -106,7 +112,7 @@ impl Raft {
                 if now < *until {
                     index = least;
                 } else {
-                    // They have not kept up, and are not to delay what comes next as well.
+                    // The lagging learners must not delay the following entries as well.
                     let awaited = *awaited;
                     *held = None;
                     for progress in leading.progress.values_mut() {
@@ -123,7 +129,8 @@ impl Raft {
     }
 }
 
-/// For a deliberate bug: how far as many members have the log as make a majority, whether or not they vote.
+/// Returns the index that a quorum-sized set of members has replicated, whether or not they vote.
+/// Only a deliberate bug uses this.
 fn reached_by_anybody(leading: &Leading, configuration: &Configuration, own: Index) -> Index {
     let mut all: Vec<Index> = leading.progress.values().map(|it| it.matched).collect();
     all.push(own);

@@ -1,4 +1,4 @@
-//! The things that a member keeps from generation to generation and Raft's rules use: its peers, its disk, its outputs.
+//! The state that a member retains across generations: its peers, its disk and its outputs.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,32 +11,32 @@ use super::disk::Disk;
 use super::names::Names;
 use crate::{Event, Generation, Index, Intent, LeadershipPreference, Member, Output, Run};
 
-/// Whether the node of a peer is heard, whatever it says in the group.
+/// The failure detector's view of a peer's node, independent of the group's messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pulse {
-    /// Nobody says.
+    /// The failure detector has not reported on the node.
     Unknown,
-    /// It is, and it is said when it no longer is.
+    /// The node is reachable, and a failure will be reported.
     Heard,
-    /// It was.
+    /// The node has become unreachable.
     Silent,
 }
 
-/// A connected peer, as it has said itself.
+/// The announced state of a connected peer.
 #[derive(Clone, Debug)]
 pub(crate) struct Peer {
-    /// Its present incarnation; `None` before its first hello.
+    /// The peer's current incarnation, or `None` before its first hello.
     pub(crate) incarnation: Option<Incarnation>,
     pub(crate) run: Run,
     pub(crate) generation: Option<Generation>,
     pub(crate) preference: LeadershipPreference,
     pub(crate) intent: Intent,
-    /// Whether it may write. Nothing rests on what a peer says that may not.
+    /// Whether the peer has write access. No decision depends on messages from a read-only peer.
     pub(crate) may_write: bool,
     pub(crate) commit: Index,
-    /// So long its followers wait for a heartbeat at least, where it leads.
+    /// The minimum time that followers wait for a heartbeat while this peer leads.
     pub(crate) patience: Duration,
-    /// The latest release of the rules that it knows.
+    /// The latest release of the rules that the peer supports.
     pub(crate) knows: u16,
     pub(crate) pulse: Pulse,
     /// The time of its last message, or a later time at which it was certainly alive.
@@ -44,7 +44,7 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    /// One that has not said anything yet.
+    /// Creates a peer that has not sent a hello yet.
     pub(crate) fn new(may_write: bool) -> Self {
         Self {
             incarnation: None,
@@ -62,33 +62,33 @@ impl Peer {
     }
 }
 
-/// How a member is reached that is not connected: another one passes on what the two say to each other.
+/// A path to an unconnected member, through another member that relays the messages.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Way {
     pub(crate) by: PeerId,
-    /// When something last came by it.
+    /// The time at which a message last arrived over this path.
     pub(crate) heard_at: Instant,
 }
 
-/// Lent to each rule by the machine that owns it.
+/// The shared state that the group's state machine lends to Raft.
 pub(crate) struct Context {
     pub(crate) rng: ChaCha8Rng,
     pub(crate) disk: Disk,
-    /// All that there is a connection with, or another way to.
+    /// All peers that are reachable directly or through a relay.
     pub(crate) peers: BTreeMap<PeerId, Peer>,
-    /// Those of them that there is another way to.
+    /// The peers that are reached through a relay.
     pub(crate) relayed: BTreeMap<PeerId, Way>,
     pub(crate) outputs: VecDeque<Output>,
-    /// Members that have said farewell: they never come back as what they were.
+    /// The members that have sent a leave message. Their incarnations never return.
     pub(crate) departed: BTreeSet<Member>,
     pub(crate) names: Names,
 }
 
-/// Farewells that are remembered, at most. The group forgets those that no longer vote.
+/// The maximum number of departed members that are recorded. Only voters are retained.
 const DEPARTED_MAX: usize = 64;
 
 impl Context {
-    /// Remembers that a member is gone for good.
+    /// Records that a member has left permanently.
     pub(crate) fn note_departed(&mut self, member: Member, voters: &BTreeSet<Member>) {
         self.departed.retain(|known| voters.contains(known));
         if self.departed.len() < DEPARTED_MAX {
@@ -100,20 +100,20 @@ impl Context {
         self.outputs.push_back(Output::Event(event));
     }
 
-    /// A number that no earlier run has had, but by chance.
+    /// Returns a random number.
     pub(crate) fn random(&mut self) -> u64 {
         self.rng.next_u64()
     }
 
-    /// A time from `base` to `base` and `jitter` later.
+    /// Returns a random duration between `base` and `base + jitter`.
     pub(crate) fn jittered(&mut self, base: Duration, jitter: Duration) -> Duration {
         let nanos = u64::try_from(jitter.as_nanos()).unwrap_or(u64::MAX);
         let part = (u128::from(self.rng.next_u64()) * u128::from(nanos)) >> 64;
-        // The product of two 64-bit numbers, without its lower half, fits.
+        // The upper half of the product of two 64-bit numbers fits in 64 bits.
         base + Duration::from_nanos(part as u64)
     }
 
-    /// Whether there is a connection with this incarnation of the peer.
+    /// Returns whether this incarnation of the peer is connected.
     pub(crate) fn is_connected(&self, member: &Member) -> bool {
         self.peer(member).is_some()
     }
@@ -124,7 +124,7 @@ impl Context {
         peer.filter(|peer| peer.incarnation == Some(member.incarnation))
     }
 
-    /// The connected members of `generation`.
+    /// Returns the connected members of `generation`.
     pub(crate) fn members_of(
         &self,
         generation: Option<Generation>,

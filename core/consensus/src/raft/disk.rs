@@ -1,4 +1,4 @@
-//! What is on its way to the disk, and what waits for it.
+//! Tracks pending writes and the messages that wait for them.
 
 use std::collections::VecDeque;
 
@@ -6,13 +6,13 @@ use smalti_base::id::PeerId;
 
 use crate::{Entry, Envelope, HardState, Index, Manifest, Output, StagedChunk, Write, WriteId};
 
-/// Messages that wait for the disk, at most.
+/// The maximum number of messages that wait for a write.
 const HELD_MAX: usize = 4_096;
 
-/// Collects the writes of one turn into one, numbers them, and keeps back what must not be said before
-/// they are durable.
+/// Merges the writes of one turn of the state machine, numbers them, and holds back messages until
+/// the writes that they depend on are durable.
 ///
-/// A volatile member promises nothing beyond its incarnation: for it nothing is ever written, and nothing waits.
+/// An in-memory member makes no promise beyond its incarnation, so it never writes or waits.
 #[derive(Debug)]
 pub(crate) struct Disk {
     is_durable: bool,
@@ -20,15 +20,15 @@ pub(crate) struct Disk {
     has_pending: bool,
     issued: WriteId,
     durable: WriteId,
-    /// Messages, each with the write that it waits for.
+    /// The held messages, each with the write that it waits for.
     held: VecDeque<(WriteId, PeerId, Envelope)>,
-    /// Where the log ends once a write is durable.
+    /// The last log index after each write that is not durable yet.
     log_ends: VecDeque<(WriteId, Index)>,
     durable_last: Index,
 }
 
 impl Disk {
-    /// With a log that is durable up to `durable_last`.
+    /// Creates a writer for a log that is durable up to `durable_last`.
     pub(crate) fn new(is_durable: bool, durable_last: Index) -> Self {
         Self {
             is_durable,
@@ -42,7 +42,7 @@ impl Disk {
         }
     }
 
-    /// Whether anything is written at all.
+    /// Returns whether the member persists its state.
     pub(crate) const fn is_kept(&self) -> bool {
         self.is_durable
     }
@@ -61,11 +61,11 @@ impl Disk {
         }
     }
 
-    /// Forgets log and snapshot, of this turn too.
+    /// Deletes the log and the snapshot, including the writes of this turn.
     pub(crate) fn reset(&mut self) {
         self.durable_last = Index::ZERO;
         self.log_ends.clear();
-        // What waits speaks of entries that are never written now.
+        // The held messages refer to entries that will never be written.
         self.held.clear();
         if let Some(pending) = self.pending() {
             *pending = Write {
@@ -75,12 +75,12 @@ impl Disk {
         }
     }
 
-    /// What waits is not to be said any more: the incarnation that would have said it is over.
+    /// Drops the held messages, because the incarnation that produced them has ended.
     pub(crate) fn forget_held(&mut self) {
         self.held.clear();
     }
 
-    /// The log gets `entry` at its place; what was there or above is gone.
+    /// Appends `entry`, after truncating the log at its index.
     pub(crate) fn append(&mut self, entry: &Entry) {
         let before = entry.index.previous();
         self.ends_at_most(before);
@@ -96,7 +96,8 @@ impl Disk {
         pending.entries.push(entry.clone());
     }
 
-    /// The log was cut: nothing above `last` counts as durable, whatever write completes.
+    /// Records a truncation. No entry after `last` counts as durable when an earlier write
+    /// completes.
     fn ends_at_most(&mut self, last: Index) {
         self.durable_last = self.durable_last.min(last);
         for (_, end) in self.log_ends.iter_mut().rev() {
@@ -108,8 +109,8 @@ impl Disk {
     }
 
     pub(crate) fn stage(&mut self, chunk: StagedChunk, outputs: &mut VecDeque<Output>) {
-        // One chunk for each write: it is what bounds them. And not in the one that completes a snapshot: the
-        // chunk would take the place of those that it is made of.
+        // Each write has at most one chunk, which bounds its size. A write that completes a
+        // snapshot must not stage a chunk either, which would replace that snapshot's chunks.
         if self.pending.staged.is_some() || self.pending.snapshot.is_some() {
             self.flush(outputs);
         }
@@ -118,14 +119,15 @@ impl Disk {
         }
     }
 
-    /// The staged chunks become the snapshot. `drop_log`: the log does not go on from it.
+    /// Turns the staged chunks into the snapshot. `drop_log` is set if the log does not continue
+    /// it.
     pub(crate) fn snapshot(
         &mut self,
         manifest: &Manifest,
         drop_log: bool,
         outputs: &mut VecDeque<Output>,
     ) {
-        // Entries of this turn that come before it are not to come after it.
+        // Entries that were appended earlier in this turn must be written before the snapshot.
         self.flush(outputs);
         let index = manifest.position.index;
         if drop_log {
@@ -147,7 +149,7 @@ impl Disk {
         }
     }
 
-    /// Hands the writes of this turn over.
+    /// Emits the pending write.
     pub(crate) fn flush(&mut self, outputs: &mut VecDeque<Output>) {
         if !self.has_pending {
             return;
@@ -161,7 +163,7 @@ impl Disk {
         outputs.push_back(Output::Persist(self.issued, Box::new(write)));
     }
 
-    /// The write that everything so far is in.
+    /// Returns the write that includes all changes so far.
     pub(crate) const fn latest(&self) -> WriteId {
         WriteId(self.issued.0 + self.has_pending as u64)
     }
@@ -170,7 +172,7 @@ impl Disk {
         write <= self.durable
     }
 
-    /// Sends `envelope` once everything so far is durable.
+    /// Sends `envelope` once all changes so far are durable.
     pub(crate) fn send_durably(
         &mut self,
         to: PeerId,
@@ -181,8 +183,8 @@ impl Disk {
         if self.is_durable(latest) {
             outputs.push_back(Output::Send(to, envelope));
         } else {
-            // A disk that hangs is not to fill the memory. Any message may be lost, and the latest of them say
-            // most.
+            // A stalled disk must not exhaust the memory. Any message may be lost, and the newest
+            // ones are the most useful.
             if self.held.len() >= HELD_MAX {
                 self.held.pop_front();
             }
@@ -190,7 +192,8 @@ impl Disk {
         }
     }
 
-    /// All writes up to `write` are durable: what waited for them goes out.
+    /// Records that all writes up to `write` are durable, and releases the messages that waited for
+    /// them.
     pub(crate) fn persisted(&mut self, write: WriteId, outputs: &mut VecDeque<Output>) {
         self.durable = self.durable.max(write.min(self.issued));
         while let Some((id, end)) = self.log_ends.front()
@@ -207,12 +210,12 @@ impl Disk {
         }
     }
 
-    /// How far the log is durable as it is now.
+    /// Returns the last durable index of the current log.
     pub(crate) const fn durable_last(&self) -> Index {
         self.durable_last
     }
 
-    /// Everything that was handed over; only for the rule that a deliberate bug breaks.
+    /// Returns the last emitted write. Only a deliberate bug uses this.
     pub(crate) const fn issued(&self) -> WriteId {
         self.issued
     }
@@ -245,7 +248,7 @@ mod tests {
             disk.send_durably(peer, envelope(term), &mut outputs);
         }
         disk.flush(&mut outputs);
-        assert_eq!(outputs.len(), 1, "the write");
+        assert_eq!(outputs.len(), 1, "only the write is emitted");
         disk.persisted(WriteId(1), &mut outputs);
         let terms: Vec<u64> = outputs
             .iter()

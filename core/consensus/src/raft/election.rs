@@ -1,4 +1,4 @@
-//! Elections: pre-vote, votes, and what keeps a live leader from being disturbed.
+//! Leader election, with pre-vote and leader stickiness.
 
 use std::collections::BTreeSet;
 
@@ -15,14 +15,15 @@ use crate::{
 };
 
 impl Raft {
-    /// Tells the voters, and where the leader has slept the learners as well, that this member leads no longer. They may hear it though it does not hear them, and would wait until they
-    /// miss it.
+    /// Notifies the voters that this member no longer leads, and the learners too if the group is
+    /// quiescent. They may still receive its messages although it cannot receive theirs, and would
+    /// otherwise wait for a timeout.
     pub(super) fn resign(&self, ctx: &mut Context) {
         let message = Message::NotLeader {
             term: self.term,
             leader: None,
         };
-        // Learners do not miss a leader that sleeps either.
+        // Learners would not notice the absence of a quiescent leader either.
         let asleep = self.leading().filter(|leading| leading.is_asleep);
         let learners = asleep.into_iter().flat_map(|it| it.progress.keys());
         let voters = self.configuration().voters.iter();
@@ -32,12 +33,12 @@ impl Raft {
         }
     }
 
-    /// A member says that it leads no longer, or that it is gone. Where it was followed, another one is elected soon.
+    /// Handles a member's resignation or departure. If it was the leader, an election starts soon.
     pub(crate) fn on_resigned(&mut self, ctx: &mut Context, now: Instant, from: Member) {
         if self.leader == Some(from) {
             let term = self.term;
             self.follow(ctx, now, term, None);
-            // Not all at once.
+            // Jitter prevents the followers from starting their elections simultaneously.
             let mut soon = ctx.jittered(Duration::ZERO, self.config.heartbeat_interval);
             if matches!(self.preference, LeadershipPreference::Reluctant { .. }) {
                 soon += self.config.heartbeat_interval;
@@ -74,8 +75,8 @@ impl Raft {
         }
     }
 
-    /// Does what is to be done where the time to wait for a leader is over, and says whether it is. `may_stand`: the member is bound
-    /// by nothing to stay out of it.
+    /// Handles the election timeout, and returns whether it has expired. `may_stand` is `false` if
+    /// a promise prevents this member from becoming a candidate.
     pub(crate) fn election_due(
         &mut self,
         ctx: &mut Context,
@@ -90,9 +91,10 @@ impl Raft {
             *rounds = rounds.saturating_add(1);
         }
         self.await_leader(ctx, now);
-        // A member without a vote may stand as well (Ongaro 2014, section 4.2.2): like any candidate it needs a majority of the voters that
-        // it goes by, and it is none of them. Two majorities for one term share a voter, which votes once. And one of
-        // each majority has what was committed, and refuses its vote to a log without it.
+        // A non-voter may become a candidate too (Ongaro 2014, section 4.2.2). Like any candidate,
+        // it needs a majority of the voters in its configuration, which excludes itself. Two
+        // majorities in one term share a voter, which votes only once. Every majority also includes
+        // a voter that has all committed entries and rejects a log without them.
         let stands = self.is_voter() || self.is_needed;
         if stands && may_stand {
             self.ask_whether_elected(ctx, now);
@@ -102,8 +104,8 @@ impl Raft {
         true
     }
 
-    /// Asks all voters whether they would vote for us. Nothing changes by it, so that a member that was cut
-    /// off does not depose a leader when it comes back.
+    /// Starts a pre-vote. It changes no term, so a partitioned member does not depose the leader
+    /// when it reconnects.
     fn ask_whether_elected(&mut self, ctx: &mut Context, now: Instant) {
         self.set_leader(ctx, None);
         let ballot = Ballot {
@@ -117,7 +119,7 @@ impl Raft {
         self.count_votes(ctx, now);
     }
 
-    /// Stands for election in the next term.
+    /// Starts an election for the next term.
     pub(crate) fn stand(&mut self, ctx: &mut Context, now: Instant, transfer: bool) {
         self.set_leader(ctx, None);
         self.term = self.term.next();
@@ -153,15 +155,16 @@ impl Raft {
             if pre {
                 self.send(ctx, voter.peer, Message::PreVote(request));
             } else {
-                // After a crash we stand in this term again, perhaps with a shorter log: votes that were
-                // given for this request must not be counted for that one. So nobody is asked before
-                // the term is durable.
+                // The term must be durable first. After a crash, this member could otherwise
+                // campaign in the same term with a shorter log, and count the votes that were
+                // granted to this request.
                 self.send_durably(ctx, voter.peer, Message::RequestVote(request));
             }
         }
     }
 
-    /// A candidate asks for a vote, or whether it would get one. `may_vote`: the member is bound by nothing to refuse it.
+    /// Handles a vote or pre-vote request. `may_vote` is `false` if a promise prevents this member
+    /// from voting.
     pub(crate) fn on_vote_request(
         &mut self,
         ctx: &mut Context,
@@ -171,8 +174,9 @@ impl Raft {
         may_vote: bool,
     ) {
         let is_granted = may_vote && self.would_vote(ctx, now, candidate, request, pre);
-        // The candidate may go by a change of voters that it alone has, and need this learner for a majority. Where the
-        // other voters cannot beat the log of the candidate, nobody but the learner can be elected.
+        // The candidate may use a configuration that only it has, in which this learner is needed
+        // for a majority. If no other voter has a better log than the candidate, only this learner
+        // can be elected.
         let is_in_the_way = request.last < self.last() && !self.hears_leader(now);
         if is_in_the_way && !mutant!(self.config, LearnerNeverStands) {
             self.is_needed = true;
@@ -200,13 +204,15 @@ impl Raft {
         if pre || mutant!(self.config, VoteNotPersisted) {
             self.send(ctx, candidate.peer, reply);
         } else {
-            // A vote that a restart forgets could be given twice in a term, and elect two leaders.
+            // A vote that is lost in a restart could be granted twice in one term, and elect two
+            // leaders.
             self.send_durably(ctx, candidate.peer, reply);
         }
     }
 
-    /// Two members that ask at the same time would both stand, and split the votes. Both rank each other alike, and the lower one
-    /// stops asking. It does so only once until there is a leader: its rival may be one that cannot reach a majority.
+    /// Abandons the pre-vote if `rival` ranks higher, to avoid a split vote between two
+    /// simultaneous pre-candidates. Both compute the same ranking. A member yields only once until
+    /// a leader is elected, because its rival may be unable to reach a majority.
     fn give_way(&mut self, ctx: &Context, rival: Member, last: Position) {
         if self.has_given_way || !matches!(self.state, State::PreCandidate(_)) {
             return;
@@ -228,27 +234,30 @@ impl Raft {
         request: VoteRequest,
         pre: bool,
     ) -> bool {
-        // Its own vote is worth nothing, and would be one of a majority with ours: it has forgotten what it has acknowledged
-        // together with others, and we never had that (schedule H26).
+        // A rolled-back candidate's own vote is invalid, but could form a majority with ours. The
+        // candidate has lost entries that it acknowledged together with other voters, and that this
+        // member may never have received (schedule H26).
         if self.is_rolled_back(&candidate) && !mutant!(self.config, VoteForRolledBack) {
             return false;
         }
-        // The candidate's configuration says who votes, not ours: a member that was promoted may be needed
-        // before it has heard of it (schedule H17). An observer is in none, but where it was a voter before it began
-        // to observe: then the others may need it to elect a leader that replaces it.
+        // The candidate's configuration determines the voters, because a promoted member may be
+        // needed before it learns of its promotion (schedule H17). An observer is in no
+        // configuration unless it was a voter before. In that case, the other voters may need it to
+        // elect the leader that replaces it.
         if self.is_observer() && !self.is_voter() && request.last <= self.last() {
             return false;
         }
         if mutant!(self.config, PromotedLearnerRefusesVote) && !self.is_voter() {
             return false;
         }
-        // A member that hears a leader keeps to it (Ongaro 2014, section 4.2.3), and does not move to the term of
-        // somebody who does not hear it, unless the leader itself wants to hand over.
+        // A member with a live leader neither votes nor adopts the candidate's term (Ongaro 2014,
+        // section 4.2.3), except during a leadership transfer.
         if !request.transfer && self.hears_leader(now) {
             return false;
         }
-        // By the log alone: one that is behind the candidate must vote for it too, else a leader that
-        // dies with entries nobody else has leaves nobody to elect (schedule H5).
+        // Only the logs are compared. A member that lags behind the candidate must vote for it too.
+        // Otherwise, no candidate could win after a leader fails with unreplicated entries
+        // (schedule H5).
         if mutant!(self.config, AbstainWhenBehind) && self.last() < request.last {
             return false;
         }
@@ -266,13 +275,14 @@ impl Raft {
         is_free && is_up_to_date && !matches!(self.state, State::Leader(_))
     }
 
-    /// A voter has answered.
+    /// Handles the response to a vote or pre-vote request.
     pub(crate) fn on_vote(&mut self, ctx: &mut Context, now: Instant, voter: Member, vote: Vote) {
         if vote.seen > self.term {
             self.follow(ctx, now, vote.seen, None);
             return;
         }
-        // Its store was rolled back: it may have voted for another in this term, and forgotten (schedule H26).
+        // A rolled-back voter may have forgotten a vote for another candidate in this term
+        // (schedule H26).
         if self.is_rolled_back(&voter) {
             return;
         }
@@ -282,20 +292,21 @@ impl Raft {
         else {
             return;
         };
-        // A vote belongs to the request that asked for it.
+        // A vote only counts for the request that it responds to.
         if (vote.term == ballot.term || any_term) && vote.is_granted {
             ballot.granted.insert(voter);
             self.count_votes(ctx, now);
         }
     }
 
-    /// Goes on where a majority of our own configuration has granted.
+    /// Advances the election if a quorum of this member's configuration has granted its votes.
     pub(crate) fn count_votes(&mut self, ctx: &mut Context, now: Instant) {
         let (State::PreCandidate(ballot) | State::Candidate(ballot)) = &self.state else {
             return;
         };
         let configuration = self.counted(mutant!(self.config, JointElectionByNewVoters));
-        // Sets of two incarnations of one peer are sets of two members: a vote counts for the incarnation that gave it.
+        // Two incarnations of one peer are different members. A vote only counts for the
+        // incarnation that granted it.
         if !configuration.is_quorum(|voter| ballot.granted.contains(voter)) {
             return;
         }
@@ -304,13 +315,13 @@ impl Raft {
                 let transfer = ballot.transfer;
                 self.stand(ctx, now, transfer);
             }
-            // Our own vote is a promise like any: it counts once it is durable.
+            // Like any other vote, the candidate's own vote counts only once it is durable.
             State::Candidate(_) if ctx.disk.is_durable(ballot.own_vote) => self.lead(ctx, now),
             _ => {}
         }
     }
 
-    /// Becomes the leader of the present term.
+    /// Becomes the leader of the current term.
     pub(crate) fn lead(&mut self, ctx: &mut Context, now: Instant) {
         self.note_leader();
         self.forget_former_voters();
@@ -331,14 +342,14 @@ impl Raft {
         }
         self.state = State::Leader(Box::new(leading));
         self.set_leader(ctx, Some(self.me));
-        // Entries of earlier terms are committed only together with one of ours. Without an entry to go
-        // with, they would wait for the next command, and strong reads with them.
+        // Entries of earlier terms only commit together with an entry of this term. Without a no-op
+        // entry, they and all strong reads would wait for the next command.
         if !mutant!(self.config, NoBlankOnElection) && self.last().term != self.term {
             self.append_own(ctx, Payload::Blank);
         }
     }
 
-    /// Whether a message about leadership is for a leader that hands over to us.
+    /// Starts an election if the current leader is transferring its leadership to this member.
     pub(crate) fn on_timeout_now(
         &mut self,
         ctx: &mut Context,
@@ -347,7 +358,7 @@ impl Raft {
         term: Term,
     ) {
         let is_from_leader = self.leader.is_some_and(|leader| leader.peer == from);
-        // One that is late would depose a leader that was elected since (schedule H29).
+        // A delayed message would depose a leader that has been elected since (schedule H29).
         if term == self.term && is_from_leader && self.is_voter() && !self.is_observer() {
             self.stand(ctx, now, true);
         }

@@ -1,4 +1,4 @@
-//! What a leader keeps while it leads.
+//! The volatile state of a leader.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -7,17 +7,17 @@ use smalti_base::time::Instant;
 use super::progress::Progress;
 use crate::{Index, Intent, Member, Run, Runs, Term};
 
-/// A handover of leadership.
+/// A leadership transfer in progress.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Transfer {
     pub(crate) target: Member,
-    /// Given up here: the leader goes on.
+    /// The deadline at which the leader aborts the transfer.
     pub(crate) until: Instant,
-    /// The target was told to stand for election.
+    /// Whether `TimeoutNow` has been sent to the target.
     pub(crate) is_told: bool,
 }
 
-/// The entries that a leader has appended and that are not both committed and on its disk, by their bytes.
+/// The sizes of the leader's entries that are not yet both committed and locally durable.
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
     entries: VecDeque<(Index, usize)>,
@@ -39,31 +39,31 @@ impl Backlog {
         }
     }
 
-    /// The bytes of all of them, about.
+    /// Returns the approximate total size in bytes.
     pub(crate) const fn bytes(&self) -> usize {
         self.bytes
     }
 }
 
-/// The node that wants to know, and how it is answered.
+/// The origin of a read index request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reader {
     /// This node.
     Local(u64),
-    /// Another member, by the number that it gave.
+    /// Another member, with its request id.
     Remote(Member, u64),
-    /// One that may only read, as it has not proved more.
+    /// A read-only member, with its request id.
     Unproved(Member, u64),
 }
 
-/// Reads that a leader has not answered yet.
+/// The read index requests that a leader has not answered yet.
 #[derive(Debug, Default)]
 pub(crate) struct Reads {
-    /// They came before an entry of the leader's term was committed.
+    /// The reads that arrived before an entry of the leader's term was committed.
     pub(super) early: Vec<Reader>,
-    /// Each with the commit index when it came, and the round that has to be confirmed.
+    /// The other reads, each with the round that confirms it and the commit index at its arrival.
     pub(super) waiting: VecDeque<(u64, Index, Reader)>,
-    /// How many of them are of members that may only read.
+    /// The number of pending reads from read-only members.
     pub(super) of_readers: usize,
 }
 
@@ -73,37 +73,39 @@ impl Reads {
     }
 }
 
-/// The state of a leader. Gone with the term.
+/// The state of a leader, which is dropped at the end of its term.
 pub(crate) struct Leading {
-    /// All other members that are known, and all voters.
+    /// The replication progress of all other voters and known members.
     pub(crate) progress: BTreeMap<Member, Progress>,
     pub(crate) heartbeat_at: Instant,
-    /// It leaves out heartbeats, because nothing happens.
+    /// Whether the group is idle and the leader has suspended its regular heartbeats.
     pub(crate) is_asleep: bool,
-    /// The round in which it was awake again after it had slept.
+    /// The round in which the last quiescence ended.
     pub(crate) awake_in: u64,
-    /// When something happened last.
+    /// The time of the last activity.
     pub(crate) busy_at: Instant,
-    /// All are to hear from the leader in this turn.
+    /// Whether a heartbeat must be broadcast in this turn.
     pub(crate) is_heartbeat_due: bool,
-    /// Numbers the appends: the echo of a round shows that it was answered after the round began.
+    /// The number of the latest round of appends. A reply that echoes it was sent after the round
+    /// began.
     pub(crate) round: u64,
-    /// A round is to begin in this turn, for reads that came since the last one began.
+    /// Whether a new round must start in this turn, for reads that arrived after the last one
+    /// began.
     pub(crate) is_round_due: bool,
     pub(crate) reads: Reads,
     pub(crate) transfer: Option<Transfer>,
-    /// The last rules that it has appended.
+    /// The index of the last rules entry that this leader has appended.
     pub(crate) ruled_at: Index,
-    /// None is begun before this instant.
+    /// The earliest time at which the next transfer may start.
     pub(crate) no_transfer_before: Instant,
-    /// How far its log was durable at the last look, and since when.
+    /// The durable index at the last check, and the time since which it has not advanced.
     pub(crate) durable: (Index, Instant),
-    /// With fewer than three voters: the index that waits for learners, and until when it does.
+    /// The index whose commit waits for learners, and its deadline. Only used with fewer than three
+    /// voters.
     pub(crate) held: Option<(Index, Instant)>,
     pub(crate) since: Instant,
-    /// What is not committed, or not durable, of what it has appended.
     pub(crate) backlog: Backlog,
-    /// The voters must be reviewed in this turn.
+    /// Whether the voters must be reviewed in this turn.
     pub(crate) is_review_due: bool,
     /// The target voters that the leader is about to propose, and the round that confirms them.
     pub(crate) proposal: Option<(BTreeSet<Member>, u64)>,
@@ -147,8 +149,11 @@ impl Leading {
         self.round + 1
     }
 
-    /// A member of our generation has said who it is; our log ends at `last`. `recovered`: how far its
-    /// log went when its `run` began. Whether it is certain that its store was rolled back, for other leaders too.
+    /// Handles a hello from a member of this generation. Returns whether its store was certainly
+    /// rolled back, which also holds under later leaders.
+    ///
+    /// `last` is the leader's last index, and `recovered` is the member's last index at the start
+    /// of `run`.
     pub(crate) fn joined(
         &mut self,
         now: Instant,
@@ -162,14 +167,15 @@ impl Leading {
             .progress
             .entry(member)
             .or_insert_with(|| Progress::new(now, last));
-        // One that restarts with less than it had acknowledged, or from before its last start, was rolled back,
-        // and what was counted on it may be gone.
+        // A member was rolled back if it restarts without its previous run or with fewer entries
+        // than it has acknowledged. Entries that counted towards a quorum may then be lost.
         let mut is_certain = false;
         if progress.run != Some(run) {
             let is_rolled_back = progress
                 .run
                 .is_some_and(|before| runs.lack(run.boot, before));
-            // What was not committed a leader of a later term may have had it drop, of whom we have not heard yet.
+            // Missing uncommitted entries are no proof, because an unknown leader of a later term
+            // may have truncated them.
             is_certain = is_rolled_back || recovered < progress.matched.min(commit);
             if is_rolled_back || recovered < progress.matched {
                 progress.rolled_back();
@@ -184,7 +190,7 @@ impl Leading {
         is_certain
     }
 
-    /// The bond with a member is gone, or its incarnation is over.
+    /// Handles the end of a member's bond or incarnation.
     pub(crate) fn lost(&mut self, member: Member, last: Index) {
         if let Some(progress) = self.progress.get_mut(&member) {
             progress.reconnected(last);
@@ -193,7 +199,7 @@ impl Leading {
         self.is_review_due = true;
     }
 
-    /// The store of a member was rolled back.
+    /// Records that the store of `member` was rolled back.
     pub(crate) fn suspect(&mut self, member: Member) {
         if let Some(progress) = self.progress.get_mut(&member) {
             progress.rolled_back();

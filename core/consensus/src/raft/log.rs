@@ -1,4 +1,4 @@
-//! The log, as far as it is kept.
+//! The in-memory Raft log.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -7,22 +7,23 @@ use crate::{
     Configuration, Entry, Genesis, Index, Manifest, Member, Payload, Position, Recovered, Term,
 };
 
-/// The entries of a member, without holes, after a position that a snapshot covers.
+/// A member's contiguous log entries, which follow a position that a snapshot covers.
 ///
-/// It knows nothing of what is committed: the caller never truncates that.
+/// The log does not know the commit index. The caller must never truncate committed entries.
 #[derive(Debug, Default)]
 pub(crate) struct Log {
-    /// The last entry that is not kept any more.
+    /// The last compacted entry.
     base: Position,
     entries: VecDeque<Entry>,
-    /// The configurations in the log, each with the entry that holds it: the first is the one in force at
-    /// the base, if there is a base. A change is in force from the moment that it is appended.
+    /// The configurations in the log, each with the index of its entry. If the log has a base, the
+    /// first one is the configuration at the base. A configuration takes effect when it is
+    /// appended.
     configurations: Vec<(Index, Arc<Configuration>)>,
     none: Arc<Configuration>,
 }
 
 impl Log {
-    /// The log that goes on from the snapshot of `manifest`.
+    /// Creates an empty log that follows the snapshot of `manifest`.
     pub(crate) fn after(manifest: &Manifest) -> Self {
         let configuration = Arc::new(manifest.configuration.clone());
         Self {
@@ -32,11 +33,11 @@ impl Log {
         }
     }
 
-    /// The log that a store gave back.
+    /// Creates the log from the state that a store has loaded.
     pub(crate) fn recovered(recovered: &Recovered) -> Self {
         let snapshot = recovered.snapshot.as_ref();
         let mut log = snapshot.map_or_else(Self::default, |it| Self::after(&it.manifest));
-        // Entries that the snapshot covers are of no more use.
+        // Entries that the snapshot covers are no longer needed.
         let above = |entry: &&Entry| entry.index > log.base.index;
         let entries: Vec<Entry> = recovered.entries.iter().filter(above).cloned().collect();
         for entry in entries {
@@ -45,17 +46,17 @@ impl Log {
         log
     }
 
-    /// The last entry that is not kept any more.
+    /// Returns the position of the last compacted entry.
     pub(crate) const fn base(&self) -> Position {
         self.base
     }
 
-    /// The lowest index that is kept, or would be.
+    /// Returns the first index after the compacted prefix.
     pub(crate) const fn first_retained(&self) -> Index {
         self.base.index.next()
     }
 
-    /// Where the log ends.
+    /// Returns the position of the last entry.
     pub(crate) fn last(&self) -> Position {
         self.entries.back().map_or(self.base, Entry::position)
     }
@@ -65,7 +66,7 @@ impl Log {
         self.entries.get(usize::try_from(offset).ok()?)
     }
 
-    /// The term of the entry at `index`, the base included.
+    /// Returns the term of the entry at `index`, which may be the base.
     pub(crate) fn term_at(&self, index: Index) -> Option<Term> {
         if index == self.base.index {
             return Some(self.base.term);
@@ -73,24 +74,24 @@ impl Log {
         self.entry(index).map(|entry| entry.term)
     }
 
-    /// Whether the log has this very entry, the base included.
+    /// Returns whether an entry or the base has this index and term.
     pub(crate) fn has(&self, position: Position) -> bool {
         self.term_at(position.index) == Some(position.term)
     }
 
-    /// The configuration in force, and the entry that says so.
+    /// Returns the latest configuration.
     pub(crate) fn configuration(&self) -> &Arc<Configuration> {
         self.configurations.last().map_or(&self.none, |(_, it)| it)
     }
 
-    /// The entry that holds the configuration in force; zero where there is none.
+    /// Returns the index of the latest configuration, or zero if there is none.
     pub(crate) fn configured_at(&self) -> Index {
         self.configurations
             .last()
             .map_or(Index::ZERO, |(at, _)| *at)
     }
 
-    /// The configuration of the last entry at or below `index`.
+    /// Returns the latest configuration at or below `index`.
     pub(crate) fn configuration_as_of(&self, index: Index) -> &Arc<Configuration> {
         let mut before = self.configurations.iter().rev();
         before
@@ -98,7 +99,7 @@ impl Log {
             .map_or(&self.none, |(_, it)| it)
     }
 
-    /// All that vote by the configuration in force at `index` or by a later one.
+    /// Returns the voters of the configuration at `index` and of all later configurations.
     pub(crate) fn named_from(&self, index: Index) -> BTreeSet<Member> {
         let first = self.configurations.iter().rposition(|(at, _)| *at <= index);
         let all = self.configurations.iter().skip(first.unwrap_or(0));
@@ -113,12 +114,12 @@ impl Log {
         }
     }
 
-    /// Adds the entry that follows the last.
+    /// Appends an entry, which must directly follow the last one.
     pub(crate) fn append(&mut self, entry: Entry) {
         debug_assert_eq!(
             entry.index,
             self.last().index.next(),
-            "the log has no holes"
+            "the log must be contiguous"
         );
         match &entry.payload {
             Payload::Genesis(genesis) => {
@@ -159,7 +160,7 @@ impl Log {
         }
     }
 
-    /// Drops the entry at `through` and all before it. The caller has a snapshot that covers them.
+    /// Drops the entry at `through` and all before it. A snapshot must cover them.
     pub(crate) fn compact_through(&mut self, through: Index) {
         while let Some(first) = self.entries.front()
             && first.index <= through
@@ -172,7 +173,8 @@ impl Log {
         self.configurations.drain(..at_base.unwrap_or(0));
     }
 
-    /// Entries from `from` on: at least one where there is one, then as many as `bytes` allow.
+    /// Returns up to `count` entries starting at `from`, limited to `bytes`. The first entry is
+    /// returned even if it exceeds that size.
     pub(crate) fn slice(&self, from: Index, bytes: usize, count: usize) -> Vec<Entry> {
         let offset = from.0.saturating_sub(self.first_retained().0);
         let offset = usize::try_from(offset).unwrap_or(usize::MAX);
@@ -186,8 +188,8 @@ impl Log {
         taken.map(|(_, entry)| entry.clone()).collect()
     }
 
-    /// The lowest index from which on the log up to `end` has at most so many entries and bytes. That of `end`
-    /// at the most, and what is kept at the least.
+    /// Returns the start of the longest retained range that ends at `end` and is within both
+    /// limits. Returns the index after `end` if that range is empty.
     pub(crate) fn window_from(&self, end: Index, entries: u64, bytes: u64) -> Index {
         let lowest = end.0.saturating_sub(entries);
         let (mut from, mut left) = (end.next(), bytes);
@@ -200,8 +202,8 @@ impl Log {
         from
     }
 
-    /// The highest position, at or below `index`, whose term is not above `term`: where two logs that
-    /// differ at `index` may still agree. The base where none that is kept qualifies.
+    /// Returns the highest position at or below `index` whose term is at most `term`, or the base
+    /// if there is none. Two logs that conflict at `index` may still match there.
     pub(crate) fn agree_at_most(&self, index: Index, term: Term) -> Position {
         let index = index.min(self.last().index);
         let mut at = index;
@@ -214,7 +216,7 @@ impl Log {
         self.base
     }
 
-    /// Panics where the log is not what it must be. Looks at the ends only, unless `fully`.
+    /// Asserts the log's invariants. Checks only the two ends unless `fully` is set.
     pub(crate) fn check(&self, fully: bool) {
         let first = self.entries.front().map(|entry| entry.index);
         assert!(
@@ -225,13 +227,13 @@ impl Log {
         assert_eq!(
             self.last().index.0,
             self.base.index.0 + self.entries.len() as u64,
-            "the log has holes"
+            "the log is not contiguous"
         );
         if fully {
             let mut before = self.base;
             for entry in &self.entries {
-                assert_eq!(entry.index, before.index.next(), "the log has holes");
-                assert!(entry.term >= before.term, "terms fall in the log");
+                assert_eq!(entry.index, before.index.next(), "the log is not contiguous");
+                assert!(entry.term >= before.term, "terms decrease in the log");
                 before = entry.position();
             }
         }
@@ -308,7 +310,7 @@ mod tests {
         assert_eq!(log.configuration().voters.len(), 3);
         assert_eq!(log.configured_at(), Index(2));
         log.compact_through(Index(2));
-        assert_eq!(log.configuration().voters.len(), 3, "it outlives its entry");
+        assert_eq!(log.configuration().voters.len(), 3, "the configuration survives compaction");
     }
 
     #[test]

@@ -50,7 +50,7 @@ impl Raft {
         }
     }
 
-    /// Whether nothing of what waits for the disk has become durable for two election timeouts.
+    /// Returns whether pending entries have made no progress to the disk for two election timeouts.
     fn is_disk_stuck(&mut self, ctx: &mut Context, now: Instant) -> bool {
         let (durable, last) = (ctx.disk.durable_last(), self.log.last().index);
         let State::Leader(leading) = &mut self.state else {
@@ -94,8 +94,8 @@ impl Raft {
             is_here || voters.is_voter(member)
         });
         for (member, progress) in &mut leading.progress {
-            // Once the others have committed that it votes no longer, nothing rests on what it had
-            // acknowledged.
+            // Once the member's demotion has committed, no quorum depends on its earlier
+            // acknowledgements.
             progress.is_suspect &= voters.is_voter(member) || !is_settled;
             let peer = peers.get(&member.peer);
             let is_bonded = peer.is_some_and(|peer| peer.incarnation == Some(member.incarnation));
@@ -426,7 +426,7 @@ impl Raft {
         voters.all(|voter| *voter == me || has_replied(voter))
     }
 
-    /// Sets what this member is doing. Returns whether that has changed.
+    /// Sets this member's intent. Returns whether it has changed.
     pub(crate) fn set_intent(&mut self, intent: Intent) -> bool {
         let has_changed = std::mem::replace(&mut self.intent, intent) != intent;
         if has_changed {

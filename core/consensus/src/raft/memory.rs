@@ -1,4 +1,4 @@
-//! What a store holds, in memory: the reference for all stores, and the store of groups that keep nothing.
+//! An in-memory store, which is also the reference implementation for all other stores.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,10 +8,10 @@ use smalti_base::id::GroupId;
 use super::outline::Outline;
 use crate::{Entry, HardState, Index, Recovered, Snapshot, Storage, StorageError, Write};
 
-/// What a store holds for one group.
+/// The stored state of one group.
 ///
-/// A clone shares commands and chunks, and copies the rest. A simulated disk is one of these with all that
-/// is durable, and the writes that are not yet: after a crash the first few of them are carried out.
+/// A clone shares the commands and chunks, and copies the rest. A simulated disk consists of an
+/// image of the durable state and a list of unsynced writes, of which a crash applies a prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreImage {
     outline: Outline,
@@ -22,10 +22,12 @@ pub struct StoreImage {
 }
 
 impl StoreImage {
-    /// Carries out `write`, field by field in their order.
+    /// Applies the fields of `write` in order.
     ///
     /// # Errors
-    /// [`StorageError::Contradiction`], as [`Outline::carry_out`] says; nothing has changed then.
+    ///
+    /// Returns [`StorageError::Contradiction`] under the conditions of [`Outline::carry_out`]. The
+    /// image is then unchanged.
     pub fn carry_out(&mut self, write: Write) -> Result<(), StorageError> {
         let mut outline = self.outline.clone();
         outline.carry_out(&write)?;
@@ -43,7 +45,7 @@ impl StoreImage {
             self.staged.insert(chunk.number, chunk.bytes);
         }
         if let Some(manifest) = write.snapshot {
-            // All of them are there: the outline has been asked.
+            // The metadata check has verified that all chunks are staged.
             let staged = std::mem::take(&mut self.staged).into_values();
             let chunks = staged.take(manifest.chunks.len()).collect();
             self.snapshot = Some(Snapshot { manifest, chunks });
@@ -64,7 +66,7 @@ impl StoreImage {
         Ok(())
     }
 
-    /// What a store that holds this finds when it is opened; `None` where nothing was ever written.
+    /// Returns the state that a store with this image would load, or `None` if nothing was written.
     #[must_use]
     pub fn recovered(&self) -> Option<Recovered> {
         Some(Recovered {
@@ -74,19 +76,19 @@ impl StoreImage {
         })
     }
 
-    /// Forgets what is staged, as a store does that is opened anew.
+    /// Discards the staged chunks, as reopening a store does.
     pub fn forget_staged(&mut self) {
         self.staged.clear();
         self.outline.forget_staged();
     }
 
-    /// Where log and snapshots begin and end.
+    /// Returns the bounds of the log and the snapshots.
     #[must_use]
     pub const fn outline(&self) -> &Outline {
         &self.outline
     }
 
-    /// The entry at `index`, where the log has it.
+    /// Returns the entry at `index`, if the log contains it.
     #[must_use]
     pub fn entry(&self, index: Index) -> Option<&Entry> {
         let first = self.entries.front()?.index.0;
@@ -112,22 +114,22 @@ impl From<Recovered> for StoreImage {
     }
 }
 
-/// A store that is gone with the process: that of groups whose members are other ones after a restart.
+/// A store whose contents are lost when the process exits, for in-memory groups.
 ///
-/// Commands and chunks are shared with whoever wrote them.
+/// Commands and chunks are shared with the writer instead of being copied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct InMemoryStorage {
     groups: BTreeMap<GroupId, StoreImage>,
 }
 
 impl InMemoryStorage {
-    /// An empty store.
+    /// Creates an empty store.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The groups that something was written for, and what is held for each.
+    /// Returns the image of each group that has stored state.
     pub fn images(&self) -> impl Iterator<Item = (&GroupId, &StoreImage)> {
         self.groups.iter()
     }
@@ -160,7 +162,7 @@ mod tests {
     use super::*;
     use crate::raft::test_samples as samples;
 
-    /// An image with entries 1 to 6 and a snapshot at 3 of two chunks.
+    /// Returns an image with entries 1 to 6 and a two-chunk snapshot at index 3.
     fn began() -> StoreImage {
         let mut image = StoreImage::default();
         let writes = [
@@ -202,7 +204,7 @@ mod tests {
         let snapshot = Some(samples::manifest(9, 1));
         let table: [(&str, Write, &[u64], Option<u64>); 5] = [
             (
-                "reset comes before all else",
+                "the reset is applied first",
                 Write {
                     reset: true,
                     staged: Some(samples::chunk(9, 0)),
@@ -214,7 +216,7 @@ mod tests {
                 Some(9),
             ),
             (
-                "a chunk is staged before its manifest, the log dropped before entries are put",
+                "staging precedes the manifest, and dropping the log precedes the append",
                 Write {
                     staged: Some(samples::chunk(9, 0)),
                     snapshot,
@@ -226,7 +228,7 @@ mod tests {
                 Some(9),
             ),
             (
-                "what is compacted is measured by the snapshot before the write's entries",
+                "compaction precedes the append",
                 Write {
                     compact_through: Some(Index(2)),
                     entries: samples::entries(5..=5, 2),
@@ -236,7 +238,7 @@ mod tests {
                 Some(3),
             ),
             (
-                "all may be compacted and the log go on",
+                "the log continues after a full compaction",
                 Write {
                     staged: Some(samples::chunk(6, 0)),
                     snapshot: Some(samples::manifest(6, 1)),

@@ -1,13 +1,13 @@
-//! What a store holds for a group, in outline: which writes make sense next.
+//! The metadata with which a store validates writes.
 
 use std::collections::BTreeSet;
 
 use crate::{Entry, Index, Manifest, Position, StagedChunk, StorageError, Write};
 
-/// Where the log and the snapshots of a group begin and end.
+/// The bounds of a group's log and snapshots.
 ///
-/// Every store keeps one for each group, so that all of them refuse the same writes: a contradiction shows
-/// when it is written, not when it is recovered.
+/// Every store maintains one per group, so that all stores reject the same writes. An inconsistency
+/// is therefore detected when it is written, and not during recovery.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outline {
     has_hard_state: bool,
@@ -17,8 +17,8 @@ pub struct Outline {
 }
 
 impl Outline {
-    /// The outline of what was found when a store was opened: it has a hard state, the log from the first
-    /// to the last entry, and the snapshot at this index.
+    /// Creates the metadata of a loaded group that has a hard state, given the first and last log
+    /// index and the snapshot index.
     #[must_use]
     pub const fn recovered(log: Option<(Index, Index)>, snapshot: Option<Index>) -> Self {
         Self {
@@ -29,36 +29,40 @@ impl Outline {
         }
     }
 
-    /// The first and the last entry of the log.
+    /// Returns the first and last index of the log.
     #[must_use]
     pub const fn log(&self) -> Option<(Index, Index)> {
         self.log
     }
 
-    /// The index of the snapshot.
+    /// Returns the index of the snapshot.
     #[must_use]
     pub const fn snapshot(&self) -> Option<Index> {
         self.snapshot
     }
 
-    /// Where the snapshot lies that is being staged.
+    /// Returns the position of the snapshot that is being staged.
     #[must_use]
     pub fn staged(&self) -> Option<Position> {
         self.staged.as_ref().map(|(position, _)| *position)
     }
 
-    /// Forgets what is staged, as a store does that is opened anew.
+    /// Discards the staged chunks, as reopening a store does.
     pub fn forget_staged(&mut self) {
         self.staged = None;
     }
 
-    /// What is there once `write` has been carried out. An empty write changes nothing.
+    /// Validates `write` and updates the metadata. An empty write changes nothing.
     ///
     /// # Errors
-    /// [`StorageError::Contradiction`] where the group has no hard state; where a chunk of the snapshot was
-    /// never staged; where more of the log is dropped than the snapshot covers; where the entries do not
-    /// follow each other, or leave a hole behind the log or the snapshot; and where a log would be left that
-    /// ends before the snapshot does. The outline is of no use then.
+    ///
+    /// Returns [`StorageError::Contradiction`], after which the metadata must not be used, if:
+    ///
+    /// - the group has no hard state,
+    /// - a chunk of the snapshot was never staged,
+    /// - the write compacts entries that the snapshot does not cover,
+    /// - the entries are not consecutive, or leave a gap after the log or the snapshot, or
+    /// - the remaining log would end before the snapshot.
     pub fn carry_out(&mut self, write: &Write) -> Result<(), StorageError> {
         if write.is_empty() {
             return Ok(());
@@ -106,11 +110,11 @@ impl Outline {
             Some((staged, numbers)) if staged == position => numbers,
             _ => BTreeSet::new(),
         };
-        // More may be there, of one from elsewhere that had more of them.
+        // Extra chunks may remain from another member's snapshot at the same position.
         let mut needed = 0..manifest.chunks.len() as u32;
         if !needed.all(|number| numbers.contains(&number)) {
             return contradiction(format!(
-                "the snapshot at {position} has {} chunks, but those staged are {numbers:?}",
+                "the snapshot at {position} has {} chunks, but the staged chunks are {numbers:?}",
                 manifest.chunks.len()
             ));
         }
@@ -122,7 +126,7 @@ impl Outline {
         let covered = self.snapshot.unwrap_or_default();
         if through > covered {
             return contradiction(format!(
-                "the log is dropped up to {through}, but the snapshot ends at {covered}"
+                "the log is compacted through {through}, but the snapshot ends at {covered}"
             ));
         }
         if let Some((first, last)) = self.log {
@@ -139,17 +143,17 @@ impl Outline {
         let follows = |pair: &[Entry]| pair[1].index.0.checked_sub(pair[0].index.0) == Some(1);
         if !write.entries.windows(2).all(follows) {
             return contradiction(format!(
-                "the entries from {} to {} do not follow each other",
+                "the entries from {} to {} are not consecutive",
                 first.index, last.index
             ));
         }
         let covered = self.snapshot.unwrap_or_default();
         let begins = match self.log {
-            // What is replaced may reach below what the log began with.
+            // The new entries may start below the previous start of the log.
             Some((begins, ends)) if first.index <= ends.next() => begins.min(first.index),
             Some((_, ends)) => {
                 return contradiction(format!(
-                    "the log ends at {ends}, and entry {} is to follow it",
+                    "the log ends at {ends}, but the next entry is {}",
                     first.index
                 ));
             }
@@ -175,7 +179,7 @@ mod tests {
     use crate::raft::test_samples as samples;
     use crate::{HardState, Payload};
 
-    /// What a table of writes begins with.
+    /// Returns the initial state of the table-driven tests.
     fn began() -> Outline {
         let mut outline = Outline::default();
         let creation = Write {
@@ -236,7 +240,7 @@ mod tests {
             ("compact nothing", compact(0), Some((1, 10)), Some(7)),
             ("reset", reset, None, None),
             ("drop the log", dropped(20), None, Some(20)),
-            ("drop and go on", dropped_and_put, Some((21, 22)), Some(20)),
+            ("drop and append", dropped_and_put, Some((21, 22)), Some(20)),
         ];
         for (name, write, log, snapshot) in table {
             let mut outline = began();
@@ -255,12 +259,12 @@ mod tests {
         let hole_within = [samples::entries(11..=11, 1), samples::entries(13..=13, 1)].concat();
         let backwards = [samples::entries(12..=12, 1), samples::entries(11..=11, 1)].concat();
         let table = [
-            ("a hole behind the log", put(samples::entries(12..=12, 1))),
-            ("a hole within", put(hole_within)),
+            ("a gap after the log", put(samples::entries(12..=12, 1))),
+            ("a gap between the entries", put(hole_within)),
             ("backwards", put(backwards)),
             ("entry 0", put(samples::entries(0..=11, 1))),
             (
-                "compacts what no snapshot covers",
+                "compaction without a snapshot",
                 Write {
                     compact_through: Some(Index(1)),
                     ..Write::default()
@@ -290,7 +294,7 @@ mod tests {
                 },
             ),
             (
-                "a hole behind the snapshot",
+                "a gap after the snapshot",
                 Write {
                     snapshot: Some(samples::manifest(20, 0)),
                     drop_log: true,
@@ -348,7 +352,7 @@ mod tests {
             (outline.snapshot(), outline.staged()),
             (Some(Index(6)), None)
         );
-        // What was installed is staged no longer.
+        // An installed snapshot is no longer staged.
         assert!(outline.carry_out(&install).is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! What a leader knows of one other member.
+//! The leader's view of one follower's replication progress.
 
 use std::collections::VecDeque;
 
@@ -6,55 +6,57 @@ use smalti_base::time::Instant;
 
 use crate::{Index, Run};
 
-/// Appends on their way to one member, at most: with fewer the wire idles, with more a slow member holds
-/// more of the leader's memory, and batches are smaller.
+/// The maximum number of in-flight appends per member. A lower limit leaves the link idle. A higher
+/// limit makes batches smaller and lets a slow member hold more of the leader's memory.
 const IN_FLIGHT_MAX: usize = 4;
 
-/// How entries are sent to a member.
+/// The mode in which entries are sent to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pace {
-    /// It is not known where the logs agree: one append at a time, answered before the next.
+    /// The match index is unknown, so the leader sends one append at a time.
     Probe {
-        /// One is on its way.
+        /// Whether a probe is in flight.
         sent: bool,
     },
-    /// The logs agree up to what was sent: append after append.
+    /// The logs match, so the leader pipelines appends.
     Replicate,
-    /// It fetches what it lacks from others: heartbeats alone.
+    /// The member is fetching entries from other members, so the leader sends only heartbeats.
     CatchingUp,
 }
 
-/// What a leader knows of one other member, voter or not. Kept for one incarnation of the member: a later one has
-/// acknowledged nothing.
+/// The replication progress of one voter or learner. It belongs to one incarnation, because a later
+/// incarnation has acknowledged nothing.
 #[derive(Clone, Debug)]
 pub(crate) struct Progress {
-    /// The logs agree up to here, durably there.
+    /// The highest index that the member has persisted and that matches the leader's log.
     pub(crate) matched: Index,
-    /// What is sent next.
+    /// The index of the next entry to send.
     pub(crate) next: Index,
     pub(crate) pace: Pace,
-    /// The last index of each append on its way.
+    /// The last index of each in-flight append.
     in_flight: VecDeque<Index>,
-    /// The latest round that it has echoed.
+    /// The latest round that the member has echoed.
     pub(crate) round: u64,
-    /// When it was last heard.
+    /// The time of the member's last message.
     pub(crate) heard_at: Instant,
-    /// Since when it has kept up, without a pause.
+    /// The time since which the member has been continuously caught up.
     pub(crate) kept_up_since: Option<Instant>,
-    /// With fewer than three voters: it was waited for in vain, and is not waited for before this instant.
+    /// The time until which commits do not wait for this learner, after it has timed out. Only used
+    /// with fewer than three voters.
     pub(crate) skipped_until: Instant,
     /// The first round after the member had connected and caught up, if it was starting.
     pub(crate) joined_in: Option<u64>,
-    /// The commit index it was last told.
+    /// The last commit index that was sent to the member.
     pub(crate) told_commit: Index,
-    /// Its run, when it was last heard of.
+    /// The member's last known run.
     pub(crate) run: Option<Run>,
-    /// Its store was rolled back: what it acknowledged may be gone, so nothing that it says counts.
+    /// Whether the member's store was rolled back. Its acknowledgements are then ignored, because
+    /// the entries may be lost.
     pub(crate) is_suspect: bool,
 }
 
 impl Progress {
-    /// Of a member that nothing is known of yet, in a log that ends at `last`.
+    /// Creates the progress of an unknown member. `last` is the leader's last index.
     pub(crate) fn new(now: Instant, last: Index) -> Self {
         Self {
             matched: Index::ZERO,
@@ -72,8 +74,8 @@ impl Progress {
         }
     }
 
-    /// The bond is new: what was on its way is lost. What was acknowledged stays so. The leader's log ends
-    /// at `last`: where nothing was acknowledged, the end is where to begin to look.
+    /// Returns to probing after a reconnect. In-flight appends are lost, but acknowledgements
+    /// remain valid. If there are none, probing starts at `last`, the leader's last index.
     pub(crate) fn reconnected(&mut self, last: Index) {
         self.in_flight.clear();
         self.joined_in = None;
@@ -85,8 +87,8 @@ impl Progress {
         self.pace = Pace::Probe { sent: false };
     }
 
-    /// The member has less than it had acknowledged: nothing that it says counts any more, and where its
-    /// log agrees is to be found out anew.
+    /// Records that the member has lost acknowledged entries. Its acknowledgements no longer count,
+    /// and its match index is reset.
     pub(crate) fn rolled_back(&mut self) {
         self.is_suspect = true;
         self.matched = Index::ZERO;
@@ -97,7 +99,7 @@ impl Progress {
         self.kept_up_since.is_some() && !self.is_suspect
     }
 
-    /// Whether entries may be sent now.
+    /// Returns whether flow control allows another append.
     pub(crate) fn may_send(&self) -> bool {
         match self.pace {
             Pace::Probe { sent } => !sent,
@@ -106,7 +108,7 @@ impl Progress {
         }
     }
 
-    /// Entries up to `last` are on their way.
+    /// Records that the entries up to `last` are in flight.
     pub(crate) fn sent(&mut self, last: Index) {
         match &mut self.pace {
             Pace::Probe { sent } => *sent = true,
@@ -118,14 +120,14 @@ impl Progress {
         }
     }
 
-    /// A heartbeat is due: what was not answered since the last one is probably lost.
+    /// Allows another probe, because one that is unanswered at a heartbeat was probably lost.
     pub(crate) fn heartbeat(&mut self) {
         if let Pace::Probe { sent } = &mut self.pace {
             *sent = false;
         }
     }
 
-    /// The logs agree up to `index`. `true` where that is news.
+    /// Records that the logs match up to `index`. Returns whether the match index has advanced.
     pub(crate) fn matched(&mut self, index: Index) -> bool {
         while self.in_flight.front().is_some_and(|last| *last <= index) {
             self.in_flight.pop_front();
@@ -141,18 +143,19 @@ impl Progress {
         is_news
     }
 
-    /// The logs do not agree at `refused`. `false` where that is old news.
+    /// Records that the logs conflict at `refused`. Returns `false` if the rejection is stale.
     pub(crate) fn refused(&mut self, refused: Index, agree: Index, catching_up: bool) -> bool {
         let is_stale = match self.pace {
             Pace::Probe { .. } => refused.next() != self.next && !catching_up,
             Pace::Replicate | Pace::CatchingUp => false,
         };
-        // A member that denies what it has acknowledged is not sent the same again at once, and for ever.
+        // Retrying immediately would loop forever if a member rejects entries that it has
+        // acknowledged.
         if is_stale || refused <= self.matched {
             return false;
         }
         let next = agree.next().max(self.matched.next());
-        // The same probe would be refused again, and each refusal would bring the next one at once.
+        // An identical probe would be rejected again, which would cause a busy loop.
         let is_same = matches!(self.pace, Pace::Probe { .. }) && next == self.next;
         self.next = next;
         self.in_flight.clear();
@@ -184,7 +187,7 @@ mod tests {
         progress.sent(Index(8));
         assert!(
             !progress.refused(Index(10), Index(2), false),
-            "an old answer"
+            "a stale rejection"
         );
         assert!(progress.matched(Index(8)));
         assert_eq!(progress.pace, Pace::Replicate);

@@ -1,4 +1,4 @@
-//! Strong reads by the read index (Ongaro 2014, section 6.4).
+//! Linearizable reads using the read index protocol (Ongaro 2014, section 6.4).
 
 use smalti_base::mutant;
 
@@ -7,13 +7,16 @@ use super::leading::Reader;
 use super::state::{Raft, State};
 use crate::{Index, Message};
 
-/// Reads that wait at a leader, at most; more are dropped, and asked again by those who want them.
+/// The maximum number of pending reads at a leader. Further reads are dropped, and their senders
+/// retry them.
 const WAITING_MAX: usize = 65_536;
-/// Those of members that may only read, at most: they do not keep the others' from being answered.
+/// The maximum number of pending reads from read-only members, so that they cannot starve the other
+/// members.
 const OF_READERS_MAX: usize = WAITING_MAX / 2;
 
 impl Raft {
-    /// A read has come to this leader. Answered with an index that covers all that was acknowledged before.
+    /// Handles a read index request. The response covers all writes that were acknowledged before
+    /// the request.
     pub(crate) fn read_index(&mut self, ctx: &mut Context, reader: Reader) {
         let commit = self.commit;
         let is_ready =
@@ -33,13 +36,13 @@ impl Raft {
             return;
         }
         leading.reads.of_readers += usize::from(of_reader);
-        // A new leader may not know yet what its predecessors have acknowledged.
+        // A new leader may not know yet which entries its predecessors have committed.
         if !is_ready {
             leading.reads.early.push(reader);
             return;
         }
-        // Only a round that begins after the read came shows that there was no other leader when it came:
-        // an answer on its way may be older (schedule H21).
+        // Only a round that starts after the read has arrived proves that there was no other leader
+        // at that time. A reply that is already in flight may be older (schedule H21).
         leading.is_round_due = true;
         leading
             .reads
@@ -47,7 +50,7 @@ impl Raft {
             .push_back((leading.round + 1, commit, reader));
     }
 
-    /// Has a round begin for the reads that came before the leader knew what is committed, once it does.
+    /// Starts a round for the deferred reads once the leader has committed an entry of its term.
     pub(crate) fn take_up_early_reads(&mut self) {
         let has_early = self.leading().is_some_and(|it| !it.reads.early.is_empty());
         let is_due = has_early && self.has_committed_in_term();
@@ -60,19 +63,19 @@ impl Raft {
         }
     }
 
-    /// Answers what has become certain.
+    /// Responds to the reads whose round a quorum has confirmed.
     pub(crate) fn confirm_reads(&mut self, ctx: &mut Context) {
         let me = self.me;
         let configuration = self.counted(mutant!(self.config, JointReadByNewVoters));
         let unconfirmed = mutant!(self.config, ReadIndexWithoutConfirmation);
-        // Another generation goes on where this one has ended.
+        // A generation that has ended is stale, because another one has replaced it.
         if self.has_ended && !mutant!(self.config, ReadWhileSealed) {
             return;
         }
         let State::Leader(leading) = &mut self.state else {
             return;
         };
-        // Nor is there anything to be read in one that the only one who knows of it may still forget.
+        // A generation cannot serve reads while its creator could still lose it in a crash.
         if leading.reads.is_empty() || !ctx.disk.is_durable(self.silent_until) {
             return;
         }

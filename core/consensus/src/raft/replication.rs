@@ -1,4 +1,4 @@
-//! Replication: what a leader sends, and what a follower makes of it.
+//! Log replication, on the leader and on followers.
 
 use smalti_base::mutant;
 use smalti_base::time::Instant;
@@ -11,20 +11,20 @@ use crate::{
     Append, AppendOutcome, AppendReply, Entry, Envelope, Index, Member, Message, Output, Position,
 };
 
-/// Bytes of entries in one append, about.
+/// The approximate maximum size of the entries in one append, in bytes.
 const APPEND_BYTES: usize = 512 << 10;
-/// Entries in one append, at most.
+/// The maximum number of entries in one append.
 const APPEND_ENTRIES: usize = 4_096;
-/// A follower that lacks more entries than this fetches them from all members instead of having the leader
-/// send them.
+/// A follower that lacks more entries than this fetches them from all members, and not only from
+/// the leader.
 const CATCH_UP_ENTRIES: u64 = 1_024;
 
 impl Raft {
     // ---- The leader ----
 
-    /// Sends what is due: entries to those that lack some, a heartbeat to all when its time has come,
-    /// the commit index to those that get nothing else.
-    /// `may_sleep`: nothing but Raft's rules would want the leader to say more.
+    /// Sends missing entries, due heartbeats and the new commit index to the followers.
+    ///
+    /// `may_sleep` is set if nothing outside Raft prevents the group from quiescing.
     pub(crate) fn replicate(&mut self, ctx: &mut Context, now: Instant, may_sleep: bool) {
         let interval = self.jittered_heartbeat(ctx, now);
         let (commit, last, first_retained) = (self.commit, self.last(), self.log.first_retained());
@@ -37,8 +37,8 @@ impl Raft {
             leading.heartbeat_at = next;
             leading.is_heartbeat_due = true;
         }
-        // A creation that its creator forgets in a crash must not be known to others: the creator would
-        // take part in another.
+        // Other members must not learn of a generation that its creator could lose in a crash,
+        // because the creator could then join another one.
         if !ctx.disk.is_durable(self.silent_until) {
             return;
         }
@@ -54,7 +54,7 @@ impl Raft {
             is_idle_round && progress.matched == commit && progress.told_commit == commit
         };
         let append = |to: &Member, previous, entries: Vec<Entry>, pace: Pace, can_wait: bool| {
-            // Its answer would say what the answers to the entries say.
+            // A reply to this append would only repeat the replies to the entries.
             let is_commit_alone =
                 entries.is_empty() && pace == Pace::Replicate && !(is_heartbeat || is_round);
             let append = Append {
@@ -80,9 +80,9 @@ impl Raft {
             };
             Output::Send(to.peer, envelope)
         };
-        // One that is being removed could be all that has the entry which says so. It then refuses its vote
-        // to those it left, whose logs are shorter, and does not stand itself. So it gets the entry once it is
-        // committed.
+        // An outgoing voter receives the entry that removes it only after that entry has
+        // committed. It could otherwise be the only holder of the entry. It would then reject the
+        // shorter logs of the remaining voters without campaigning itself.
         let configured_at = self.log.configured_at();
         let leaving = (configured_at > commit).then(|| {
             let before = self.log.configuration_as_of(commit);
@@ -129,8 +129,8 @@ impl Raft {
             }
             let is_news = progress.told_commit < commit;
             if !is_told && (is_heartbeat || is_round || is_news) {
-                // A heartbeat also finds out whether something was lost on the way: it names the last
-                // entry that was sent.
+                // A heartbeat refers to the last entry that was sent, so it also detects lost
+                // appends.
                 let before = match progress.pace {
                     Pace::CatchingUp => last,
                     _ => progress.next.previous().min(last),
@@ -151,8 +151,8 @@ impl Raft {
         }
     }
 
-    /// When the next heartbeat comes, where one is due now: at the latest when the leader has to resign, so that nobody waits longer
-    /// for the next leader than after a crash.
+    /// Returns the time of the next heartbeat if one is due now. That time is never after the
+    /// leader must step down, so that failover is no slower than after a crash.
     fn jittered_heartbeat(&mut self, ctx: &mut Context, now: Instant) -> Option<Instant> {
         let is_due = match &self.state {
             State::Leader(leading) => now >= leading.heartbeat_at,
@@ -166,7 +166,7 @@ impl Raft {
         })
     }
 
-    /// A member has answered an append.
+    /// Handles the reply to an append.
     pub(crate) fn on_append_reply(
         &mut self,
         ctx: &mut Context,
@@ -175,7 +175,8 @@ impl Raft {
         reply: AppendReply,
     ) {
         if reply.term > self.term {
-            // One that may only read could have made it up. If it is true the voters say so as well.
+            // A read-only member could forge the term. If the term is real, the voters report it
+            // too.
             let peer = ctx.peers.get(&from.peer);
             if peer.is_some_and(|peer| peer.may_write) {
                 self.follow(ctx, now, reply.term, None);
@@ -213,7 +214,7 @@ impl Raft {
 
     // ---- The follower ----
 
-    /// A leader's append. `true` where the member must catch up with the help of others.
+    /// Handles an append. Returns `true` if this member must catch up from other members.
     pub(crate) fn on_append(
         &mut self,
         ctx: &mut Context,
@@ -236,7 +237,7 @@ impl Raft {
             return false;
         }
         if matches!(self.state, State::Leader(_)) && append.term == self.term {
-            // Nobody else leads our term. What says so is no member of ours.
+            // Each term has only one leader, so the sender cannot be a legitimate member.
             return false;
         }
         self.follow(ctx, now, append.term, Some(from));
@@ -244,8 +245,8 @@ impl Raft {
         self.heard_in(ctx, append.round);
         self.await_leader(ctx, now);
         let (round, can_wait) = (append.round, append.can_wait);
-        // Where the logs differ at the last entry that the leader does not keep any more, it has nothing
-        // that could be compared below.
+        // If the logs conflict at the leader's last compacted entry, the leader cannot probe any
+        // earlier entry.
         let is_gap = append.first_retained > append.previous.index
             || append.first_retained > self.last().index.next()
             || append.commit.0 > self.last().index.0.saturating_add(CATCH_UP_ENTRIES);
@@ -269,14 +270,15 @@ impl Raft {
         if mutant!(self.config, AckBeforeFsync) {
             self.send(ctx, from.peer, reply);
         } else {
-            // The leader counts on it: it must outlive a crash.
+            // The leader counts this acknowledgement towards a quorum, so the entries must survive
+            // a crash.
             self.send_durably(ctx, from.peer, reply);
         }
         is_gap && matches!(outcome, AppendOutcome::Conflict { .. })
     }
 
-    /// Puts the entries of an append of the present leader into the log; nothing where it contradicts what
-    /// is committed.
+    /// Runs the consistency check and appends the entries from the current leader. Returns `None`
+    /// if the append is malformed or conflicts with a committed entry.
     fn take(&mut self, ctx: &mut Context, append: Append) -> Option<AppendOutcome> {
         let Append {
             previous,
@@ -294,10 +296,10 @@ impl Raft {
         let base = self.log.base();
         let mut agrees = self.log.has(previous);
         if previous.index < base.index {
-            // All that is not kept any more is committed, and the leader of a later term has all that is
-            // committed: the logs agree up to the base. But the base may have been fetched of members that follow a
-            // later leader already. One that leads no more may have another entry there, and what follows on that
-            // follows on nothing here.
+            // Compacted entries are committed, and the leader of a later term has all committed
+            // entries, so the logs normally match up to the base. However, the base may have been
+            // fetched from members that already follow a newer leader. A deposed leader may have a
+            // different entry at that index, and its following entries must then be rejected.
             let below = (base.index.0 - previous.index.0) as usize;
             let at_base = entries.get(below - 1).map(Entry::position);
             if at_base.is_some_and(|at_base| at_base != base) {
@@ -306,8 +308,8 @@ impl Raft {
             entries.drain(..below.min(entries.len()));
             agrees = true;
         }
-        // Two logs that have an entry of one index and term agree up to it (Ongaro and Ousterhout 2014,
-        // section 5.3): it is what makes the entries that follow mean the same here.
+        // By the Log Matching Property, two logs that share an entry's index and term are identical
+        // up to that entry (Ongaro and Ousterhout 2014, section 5.3).
         if mutant!(self.config, NoPreviousTermCheck) && self.log.term_at(previous.index).is_some() {
             agrees = true;
         }
@@ -326,11 +328,12 @@ impl Raft {
         }
         if mutant!(self.config, TruncateBelowCommit) && end < self.last().index && end >= base.index
         {
-            // As if what this append does not have were not in the leader's log either.
+            // The bug assumes that the leader's log ends with this append.
             self.log.truncate_from(end.next());
             self.commit = self.commit.min(end);
         }
-        // Up to the end of this append the leader has the same; above may lie entries of an older leader.
+        // The logs are only known to match up to the end of this append. Later entries may come
+        // from an older leader.
         self.commit = self.commit.max(commit.min(end));
         if mutant!(self.config, FetchedAcknowledged) {
             return Some(AppendOutcome::Matched(self.last().index));
@@ -338,16 +341,19 @@ impl Raft {
         Some(AppendOutcome::Matched(end))
     }
 
-    /// Takes committed entries that other members had, which go on from what is committed here. They are committed whoever
-    /// has them; but they say nothing of where our log agrees with the leader's, which only its own check does (schedule H9).
+    /// Appends fetched committed entries that directly follow the commit index.
+    ///
+    /// The entries are committed regardless of their source. They do not establish a match with the
+    /// leader's log, however, which requires the leader's own consistency check (schedule H9).
     pub(crate) fn take_committed(
         &mut self,
         ctx: &mut Context,
         now: Instant,
         mut entries: Vec<Entry>,
     ) {
-        // Above what is committed the log may have entries of a leader that never commits them. Those that follow on
-        // them here need not be the ones that they follow on where they come from.
+        // Entries above the commit index may come from a leader that never commits them. The
+        // fetched entries may have other predecessors at their source, so they must directly follow
+        // the commit index.
         entries.retain(|entry| entry.index > self.commit);
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             return;
@@ -356,7 +362,7 @@ impl Raft {
         if first != self.commit.next() {
             return;
         }
-        // What was committed in a later term shows that there is one.
+        // An entry that was committed in a later term proves that this term exists.
         if last.term > self.term {
             self.follow(ctx, now, last.term, None);
         }
@@ -365,15 +371,15 @@ impl Raft {
         }
     }
 
-    /// Puts entries that go on from one in the log to their places, and drops what contradicts them.
-    /// `false`, and nothing done, where that would be something committed.
+    /// Appends entries that follow an entry in the log, truncating any conflicting suffix. Returns
+    /// `false` without changing the log if a committed entry would be truncated.
     pub(crate) fn put(&mut self, ctx: &mut Context, entries: Vec<Entry>) -> bool {
         for entry in entries {
             if self.log.has(entry.position()) {
                 continue;
             }
             if entry.index <= self.last().index {
-                // Committed entries never change: a member that says otherwise leads no log of ours.
+                // Committed entries never change, so the sender cannot be a legitimate leader.
                 if entry.index <= self.commit {
                     return false;
                 }
@@ -386,14 +392,14 @@ impl Raft {
     }
 }
 
-/// The entry at `index`; where it is not kept any more, the base.
+/// Returns the position of the entry at `index`, or the base if that entry was compacted.
 fn position_or_base(log: &Log, index: Index) -> Position {
     log.term_at(index)
         .map_or(log.base(), |term| Position { term, index })
 }
 
-/// The entry before `next` and those from it on to `last`, as many as one append takes. Where the entry before is
-/// not kept any more: the base, and nothing.
+/// Returns the position before `next`, and the entries from `next` to `last` that fit in one
+/// append. Returns the base and no entries if the previous entry was compacted.
 fn previous_and_entries(log: &Log, next: Index, last: Index) -> (Position, Vec<Entry>) {
     let previous = position_or_base(log, next.previous());
     let entries = if previous.index == next.previous() {
@@ -425,12 +431,12 @@ mod tests {
             raft.take_committed(&mut ctx, Instant::ZERO, entries.to_vec());
             raft.commit
         };
-        // Entry 2 is another one where this comes from.
+        // The source has a different entry at index 2.
         assert_eq!(fetched(&[blank(3, 2)], &mut raft), Index(1));
         let both = [blank(2, 1), blank(3, 2)];
         assert_eq!(fetched(&both, &mut raft), Index(3));
         assert_eq!(raft.log.term_at(Index(2)), Some(Term(1)));
-        // What is not kept any more is no reason to take nothing of what follows.
+        // Compacted entries in a response do not prevent the later ones from being appended.
         raft.log.compact_through(Index(3));
         let all = [blank(2, 1), blank(3, 2), blank(4, 2)];
         assert_eq!(fetched(&all, &mut raft), Index(4));

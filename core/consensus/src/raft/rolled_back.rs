@@ -1,5 +1,5 @@
-//! Members whose store was rolled back to what it was earlier: they have forgotten what they promised, and do not know it
-//! (schedule H26).
+//! Tracks voters whose store was rolled back to an earlier state. Such a voter has lost votes and
+//! acknowledged entries without knowing it (schedule H26).
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use super::state::Raft;
 use crate::Member;
 
 impl Raft {
-    /// Forgets those that vote no longer: nothing rests on what they have promised.
+    /// Stops tracking members that no longer vote, because no quorum depends on them.
     pub(crate) fn forget_former_voters(&mut self) {
         if self.log.configured_at() <= self.commit {
             let voters = &self.log.configuration().voters;
@@ -15,9 +15,9 @@ impl Raft {
         }
     }
 
-    /// The store of `member` was rolled back.
+    /// Records that the store of `member` was rolled back.
     pub(crate) fn note_rolled_back(&mut self, member: Member) {
-        // Nothing rests on what others have promised.
+        // No quorum depends on a non-voter.
         if !self.configuration().is_voter(&member) {
             return;
         }
@@ -26,7 +26,7 @@ impl Raft {
         self.rolled_back.insert(member, demotions);
     }
 
-    /// Whether a voter is known to have been rolled back, and has not been demoted since.
+    /// Returns whether a voter is known to have been rolled back, and has not been demoted since.
     pub(crate) fn is_rolled_back(&self, member: &Member) -> bool {
         let committed = self.log.configuration_as_of(self.commit);
         let is_demoted = |before: &u32| committed.demotions_of(&member.peer) != *before;
@@ -35,7 +35,7 @@ impl Raft {
             .is_some_and(|before| !is_demoted(before))
     }
 
-    /// All those.
+    /// Returns all rolled-back voters that have not been demoted since.
     pub(crate) fn all_rolled_back(&self) -> BTreeSet<Member> {
         let all = self.rolled_back.keys().copied();
         all.filter(|member| self.is_rolled_back(member)).collect()

@@ -1,5 +1,5 @@
-//! How snapshots of a durable member come to its disk: chunk by chunk, so that votes and entries of this
-//! and other groups need not wait for a whole one.
+//! Writes snapshots to disk one chunk at a time, so that the votes and entries of this and other
+//! groups do not wait for a whole snapshot.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,19 +9,20 @@ use super::disk::Disk;
 use super::log::Log;
 use crate::{Config, Index, Snapshot, StagedChunk, StorageClass, WriteId};
 
-/// Saves snapshots of a durable member; a volatile one has none to save.
+/// Saves the snapshots of a durable member. An in-memory member saves none.
 #[derive(Debug)]
 pub(crate) struct Saving {
     is_durable: bool,
-    /// What is being written, and how many of its chunks have been.
+    /// The snapshot that is being written, and the number of chunks written so far.
     current: Option<(Arc<Snapshot>, usize)>,
-    /// The write that holds the last of them.
+    /// The write that contains the last staged chunk.
     staged: WriteId,
-    /// Writes that complete a snapshot, each with its index.
+    /// The writes that complete a snapshot, each with the snapshot's index.
     completing: VecDeque<(WriteId, Index)>,
     /// The index of the durable snapshot.
     saved: Index,
-    /// The lowest index that is kept for small gaps below a snapshot, and that snapshot's.
+    /// The first index of the retained log window, and the snapshot index for which it was
+    /// computed.
     window: (Index, Index),
 }
 
@@ -37,7 +38,7 @@ impl Saving {
         }
     }
 
-    /// Whether the snapshot at `index` is to be saved now.
+    /// Returns whether the snapshot at `index` should be saved now.
     pub(crate) fn wants(&self, index: Index) -> bool {
         let completing = self
             .completing
@@ -50,12 +51,12 @@ impl Saving {
         self.current = Some((snapshot, 0));
     }
 
-    /// Adds the next chunk to what is written in this turn, or completes the snapshot.
+    /// Adds the next chunk to this turn's write, or completes the snapshot.
     pub(crate) fn go_on(&mut self, ctx: &mut Context) {
         let Some((snapshot, next)) = &mut self.current else {
             return;
         };
-        // The chunk before must be there first: what waits for the disk is then one chunk at most.
+        // Waiting for the previous chunk limits the pending data to one chunk.
         if !ctx.disk.is_durable(self.staged) {
             return;
         }
@@ -75,8 +76,8 @@ impl Saving {
         self.complete(&snapshot, false, ctx);
     }
 
-    /// A snapshot of another member has been installed: it is written at once, since what follows in the
-    /// log makes no sense without it.
+    /// Writes a snapshot that was received from another member. It is written immediately, because
+    /// the following log entries are useless without it.
     pub(crate) fn installed(
         &mut self,
         snapshot: &Arc<Snapshot>,
@@ -106,7 +107,7 @@ impl Saving {
         }
     }
 
-    /// Some writes have become durable.
+    /// Records the snapshots that have become durable.
     pub(crate) fn persisted(&mut self, disk: &Disk) {
         while let Some((write, index)) = self.completing.front()
             && disk.is_durable(*write)
@@ -116,8 +117,8 @@ impl Saving {
         }
     }
 
-    /// The lowest index that is to be kept of the log that a snapshot at `covered` covers, so that small gaps
-    /// need no snapshot. Looked for once for each snapshot.
+    /// Returns the first index to retain below the snapshot at `covered`, so that slightly lagging
+    /// members need no snapshot. The result is computed once per snapshot.
     pub(crate) fn window_from(&mut self, covered: Index, config: &Config, log: &Log) -> Index {
         if self.window.1 != covered {
             let (entries, bytes) = (config.log_window, config.snapshot_bytes);
@@ -126,8 +127,8 @@ impl Saving {
         self.window.0
     }
 
-    /// How far the log may be dropped because a durable snapshot covers it; `None` where nothing is durable
-    /// and any snapshot will do.
+    /// Returns the index of the durable snapshot, which limits compaction. Returns `None` for an
+    /// in-memory member, for which any snapshot suffices.
     pub(crate) fn covers(&self) -> Option<Index> {
         self.is_durable.then_some(self.saved)
     }

@@ -1,11 +1,13 @@
-//! Groups in which nothing happens sleep: their leader leaves out its heartbeats, and nobody misses them.
+//! Quiescence: the leader of an idle group suspends its heartbeats, and its followers do not time
+//! out.
 //!
-//! A node hears all nodes that it shares a group with, and [is told](crate::Input::Silent) when it does not hear one any
-//! more. So one heartbeat for each pair of nodes serves all their groups: a follower learns from it that its leader is gone, asleep or
-//! not, long before it would miss the heartbeats of the group.
+//! Each node monitors all nodes with which it shares a group, and [is
+//! notified](crate::Input::Silent) when one becomes unreachable. One heartbeat per pair of nodes
+//! therefore serves all their groups. A follower learns of its leader's failure from this detector
+//! long before the group's own timeout expires, whether or not the group is quiescent.
 //!
-//! Nothing that is safe rests on any of this: a leader that sleeps counts only on what the others have acknowledged, like any leader, and a
-//! follower that takes a live leader for dead asks the others first.
+//! Safety does not depend on quiescence. A quiescent leader relies only on acknowledgements, like
+//! any other leader, and a follower that wrongly suspects its leader starts with a pre-vote.
 
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
@@ -16,16 +18,18 @@ use super::leading::Leading;
 use super::state::{Raft, State};
 use crate::{Intent, LeadershipPreference, Member, Message, Term};
 
-/// A leader falls asleep once nothing has happened for so many heartbeat intervals.
+/// The number of idle heartbeat intervals after which a leader quiesces.
 const AWAKE_FOR: u32 = 4;
-/// One that sleeps leaves out all heartbeats but one in so many. It is there for what was lost on its way.
+/// The factor by which a quiescent leader extends its heartbeat interval. The remaining heartbeats
+/// compensate for lost messages.
 const LEFT_OUT: u32 = 40;
-/// Its followers wait for so many of these.
+/// The number of extended intervals for which followers wait.
 const MISSED: u32 = 3;
-/// No follower waits longer, whatever its leader says.
+/// The maximum time for which a follower waits, regardless of the leader's request.
 const PATIENCE_MAX: Duration = Duration::from_secs(600);
 
-/// The first multiple of `step` from `at` on. So the groups that a node leads wake together, and their heartbeats share packets.
+/// Rounds `at` up to a multiple of `step`. This aligns the groups that a node leads, so that their
+/// heartbeats share packets.
 fn next_multiple(at: Instant, step: Duration) -> Instant {
     let step = u64::try_from(step.as_nanos()).unwrap_or(u64::MAX);
     let multiple = at.as_nanos().checked_next_multiple_of(step);
@@ -33,8 +37,11 @@ fn next_multiple(at: Instant, step: Duration) -> Instant {
 }
 
 impl Leading {
-    /// A leader that sleeps hears nothing of its group, so a member counts as heard while its node is. One that has not answered the last heartbeat has a quarter of `timeout`
-    /// left to answer the next: its group may hang though its node lives.
+    /// Treats members as responsive while their nodes are reachable, because a quiescent leader
+    /// receives no messages from them.
+    ///
+    /// A member that has missed the last heartbeat gets a quarter of `timeout` to reply to the next
+    /// one, because its group may hang although its node is alive.
     fn hear_nodes(&mut self, ctx: &Context, now: Instant, timeout: Duration) {
         for (member, progress) in &mut self.progress {
             let peer = ctx.peers.get(&member.peer);
@@ -55,7 +62,7 @@ impl Leading {
 impl Raft {
     // ---- The leader ----
 
-    /// Something happens to this member. `wakes`: it is more than the passing of time, or the answer to a heartbeat.
+    /// Records an input. `wakes` is set unless the input is a timer or a heartbeat reply.
     pub(crate) fn note_input(&mut self, ctx: &Context, now: Instant, wakes: bool) {
         let timeout = self.config.election_timeout;
         let State::Leader(leading) = &mut self.state else {
@@ -64,7 +71,8 @@ impl Raft {
         if leading.is_asleep {
             leading.hear_nodes(ctx, now, timeout);
             if wakes {
-                // This heartbeat wakes the others. Until it is sent the leader counts as asleep: if it steps down before, it tells them.
+                // This heartbeat wakes the followers. The leader counts as quiescent until it is
+                // sent, so that it notifies them if it steps down first.
                 leading.heartbeat_at = now;
             }
         }
@@ -73,7 +81,8 @@ impl Raft {
         }
     }
 
-    /// After a heartbeat: the leader falls asleep, sleeps on, or is awake from now on. `may_sleep`: nothing but Raft's rules would want it to say more.
+    /// Enters, continues or ends quiescence after a heartbeat. `may_sleep` is set if nothing
+    /// outside Raft prevents quiescence.
     pub(super) fn sleep_if_idle(&mut self, ctx: &mut Context, now: Instant, may_sleep: bool) {
         let is_idle = may_sleep && self.is_idle(ctx, now);
         let usual = self.config.heartbeat_interval;
@@ -113,7 +122,7 @@ impl Raft {
         })
     }
 
-    /// Whether the leader has nothing to do, and will have nothing to do as long as nothing happens.
+    /// Returns whether the leader has no work, and will have none until the next input.
     fn is_idle(&self, ctx: &Context, now: Instant) -> bool {
         let Some(leading) = self.leading() else {
             return false;
@@ -122,7 +131,8 @@ impl Raft {
         if !(self.is_quiet(now) && ctx.disk.durable_last() == last && self.takes_commands()) {
             return false;
         }
-        // Nobody else would say that a node is gone, or tell one that is passed on to what it lacks.
+        // Every peer must be caught up, monitored and directly connected. Otherwise, nothing would
+        // report its failure or notify a relayed member of missing entries.
         let is_level = |(id, peer): (&PeerId, &super::Peer)| {
             let member = peer.incarnation.map(|incarnation| Member {
                 peer: *id,
@@ -147,7 +157,7 @@ impl Raft {
 
     // ---- The followers ----
 
-    /// The leader sleeps from now on.
+    /// Handles the leader's announcement that the group is quiescent.
     pub(crate) fn on_sleep(
         &mut self,
         ctx: &mut Context,
@@ -166,10 +176,10 @@ impl Raft {
         }
     }
 
-    /// The leader is to answer, and so to be awake: its silence means something from now on.
+    /// Restores the normal leader timeout, because a request is waiting for the leader's response.
     pub(crate) fn expect_answer(&mut self, ctx: &mut Context, now: Instant) {
         if self.leader_sleeps.is_some() {
-            // Those who wait for a leader count from now on.
+            // Timeouts that wait for a leader start now.
             self.note_leader();
             self.leader_heard_at = Some(now);
             self.expect_heartbeats(ctx);
@@ -178,14 +188,15 @@ impl Raft {
         }
     }
 
-    /// The leader has said something in this round. It is awake, unless it has fallen asleep since.
+    /// Handles an append from `round`. It ends the quiescence, unless the leader has quiesced since
+    /// sending it.
     pub(super) fn heard_in(&mut self, ctx: &Context, round: u64) {
         if self.leader_sleeps.is_none_or(|asleep| asleep < round) {
             self.expect_heartbeats(ctx);
         }
     }
 
-    /// The leader is awake.
+    /// Ends the quiescence on a follower.
     fn expect_heartbeats(&mut self, ctx: &Context) {
         if self.leader_sleeps.take().is_some() {
             self.leader_timeout = self.usual_patience(ctx);
@@ -194,12 +205,13 @@ impl Raft {
         self.rounds = None;
     }
 
-    /// Whether it follows a leader that sleeps.
+    /// Returns whether this member follows a quiescent leader.
     pub(crate) const fn follows_a_sleeper(&self) -> bool {
         self.leader_sleeps.is_some()
     }
 
-    /// Takes note that a leader that sleeps was waited for in vain, or has not woken where it was to answer. The others have not waited yet.
+    /// Records that a quiescent leader has timed out or has not woken for a request. The other
+    /// members have not started waiting for it yet.
     pub(super) fn give_sleeper_up(&mut self, ctx: &Context) {
         if self.follows_a_sleeper() || self.is_awaited {
             self.note_leader();
@@ -208,28 +220,30 @@ impl Raft {
         }
     }
 
-    /// Whether the leader was lost because its node fell silent, or while it slept: it may live, and not know that it is missed.
+    /// Returns whether the leader was lost through the failure detector or during quiescence. It
+    /// may then be alive and unaware that it is suspected.
     pub(crate) const fn may_be_missed_unawares(&self) -> bool {
         self.rounds.is_some()
     }
 
-    // ---- Nodes that fall silent ----
+    // ---- Failure detection ----
 
-    /// The node of a peer is heard, as far as that is known of it.
+    /// Handles a report that the node of a peer is reachable.
     pub(crate) fn on_heard(&mut self, ctx: &mut Context, now: Instant, id: PeerId) {
         if let Some(peer) = ctx.peers.get_mut(&id) {
             peer.pulse = Pulse::Heard;
         }
         if self.follows(id) && self.leader_heard_at.is_none() {
-            // It may have gone on leading, and says so soon.
+            // The peer may still lead, in which case its heartbeat arrives soon.
             let (interval, jitter) = (self.config.heartbeat_interval, self.config.heartbeat_jitter);
             self.election_at = now + ctx.jittered(interval, jitter);
         }
     }
 
-    /// The node of a peer is not heard any more, or there is no connection with it any more.
+    /// Handles a report that the node of a peer is unreachable or disconnected.
     ///
-    /// Where it is that of the leader, this member asks the others at once whether they hear it, and does not wait until it misses heartbeats.
+    /// If the peer is the leader, this member starts a pre-vote without waiting for the election
+    /// timeout.
     pub(crate) fn on_silent(&mut self, ctx: &mut Context, now: Instant, id: PeerId) {
         if let Some(peer) = ctx.peers.get_mut(&id) {
             peer.heard_at = peer.alive_at(now);
@@ -239,12 +253,13 @@ impl Raft {
         if !self.follows(id) || mutant!(self.config, SilentLeaderNotMissed) {
             return;
         }
-        // Those who wait for a leader count from now on.
+        // Timeouts that wait for a leader start now.
         self.note_leader();
         self.expect_heartbeats(ctx);
         self.leader_heard_at = None;
         self.rounds = Some(0);
-        // All miss it at the same time, and each votes for itself first.
+        // All followers detect the failure simultaneously, so jitter is needed to avoid a split
+        // vote.
         let spread = self.config.heartbeat_interval / 8;
         let mut soon = ctx.jittered(spread / 4, spread);
         if self.preference != LeadershipPreference::Normal {
@@ -253,7 +268,7 @@ impl Raft {
         self.election_at = self.election_at.min(now + soon);
     }
 
-    /// Whether the peer is the leader that this member follows.
+    /// Returns whether the peer is the leader that this member follows.
     fn follows(&self, id: PeerId) -> bool {
         let leads = self.leader.is_some_and(|leader| leader.peer == id);
         leads && self.leading().is_none()

@@ -1,6 +1,6 @@
-//! A member of one generation: what Raft's rules share, and how its role changes.
+//! The Raft state of a member in one generation, and its role transitions.
 //!
-//! A member that goes over to another generation is another value: nothing of what it has promised or known is carried
+//! A member that switches generations gets a new value, so that no vote or other state is carried
 //! over by mistake.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,10 +22,11 @@ use crate::{
     Runs, Seal, Seals, Term, WriteId,
 };
 
-/// A voter that only observes by now leaves standing for election to the others, unless none of them can win.
+/// The election timeout multiplier of a voter that has become an observer. Such a voter only
+/// campaigns if no other voter wins.
 const OBSERVER_FACTOR: u32 = 3;
 
-/// The role of a member, with what belongs to it.
+/// The role of a member, with its role-specific state.
 pub(crate) enum State {
     Follower,
     PreCandidate(Ballot),
@@ -33,35 +34,36 @@ pub(crate) enum State {
     Leader(Box<Leading>),
 }
 
-/// The votes for one request.
+/// The votes of one election or pre-vote.
 #[derive(Debug)]
 pub(crate) struct Ballot {
-    /// The term that is asked for.
+    /// The term for which the votes are requested.
     pub(super) term: Term,
     pub(super) granted: BTreeSet<Member>,
-    /// The write that holds our own vote: it counts once it is durable, like anybody's.
+    /// The write that contains this member's own vote, which counts only once it is durable.
     pub(super) own_vote: WriteId,
     pub(super) transfer: bool,
 }
 
-/// The member that a node is, in one generation.
+/// The Raft state of the local member in one generation.
 pub(crate) struct Raft {
     pub(super) config: Config,
     pub(super) preference: LeadershipPreference,
     pub(super) intent: Intent,
-    /// A leader has confirmed that the voters no longer have to change for the intent.
+    /// Whether a leader has confirmed that the voters no longer have to change for the intent.
     pub(super) is_cleared: bool,
-    /// Whether it may write; if not, it neither votes nor leads, whatever its log says of it.
+    /// Whether the member has write access. If not, it neither votes nor leads, regardless of the
+    /// configuration.
     pub(super) may_write: bool,
     pub(super) me: Member,
     pub(super) run: Run,
-    /// The runs of its store, the present one among them.
+    /// The recent runs of the store, including the current one.
     runs: Runs,
-    /// The generations that it has left because they had ended.
+    /// The seals of the generations that the member has left.
     seals: Seals,
-    /// `None` while the group is formed: the member follows nobody then, and has nothing.
+    /// The generation, or `None` while the group is forming. The member then has no leader or log.
     pub(super) generation: Option<Generation>,
-    /// Where its log ended when this run began.
+    /// The last log index at the start of this run.
     recovered: Index,
 
     pub(super) term: Term,
@@ -70,38 +72,40 @@ pub(crate) struct Raft {
     pub(super) commit: Index,
     pub(super) state: State,
     pub(super) leader: Option<Member>,
-    /// When the leader was last heard.
+    /// The time of the leader's last message.
     pub(super) leader_heard_at: Option<Instant>,
-    /// The shortest time without a sign of the present leader after which it counts as gone.
+    /// The minimum time without a message after which the current leader is presumed to have
+    /// failed.
     pub(super) leader_timeout: Duration,
-    /// It has said in this round that it leaves out heartbeats.
+    /// The round in which the leader has quiesced, if it is quiescent.
     pub(super) leader_sleeps: Option<u64>,
-    /// Its node has fallen silent, or it was waited for in vain while it slept: how often the member has asked the others since.
+    /// The number of election attempts since the leader became unreachable or timed out during
+    /// quiescence.
     pub(super) rounds: Option<u32>,
-    /// It has slept, and is to answer something.
+    /// Whether a request is waiting for a leader that was quiescent.
     pub(super) is_awaited: bool,
-    /// When the member stands for election, or asks again.
+    /// The time at which the member starts or retries an election.
     pub(super) election_at: Instant,
 
-    /// Voters whose store was rolled back: they have forgotten votes and acknowledgements, so that none of theirs
-    /// counts until they are demoted. Each with how often its peer had been by then.
+    /// The rolled-back voters, each with its peer's demotion count at the time of detection. They
+    /// have lost votes and acknowledgements, so they do not count until they have been demoted.
     pub(super) rolled_back: BTreeMap<Member, u32>,
     /// The creator of a generation sends nothing before this write is durable.
     pub(super) silent_until: WriteId,
-    /// Another member stands for election, needs the vote of this one, and has a log that ends earlier.
+    /// Whether a candidate with a less up-to-date log needs this member's vote.
     pub(super) is_needed: bool,
-    /// It has left an election to a rival since there was a leader.
+    /// Whether the member has yielded to a rival pre-candidate since it last had a leader.
     pub(super) has_given_way: bool,
-    /// The generation has ended: nothing is read or changed in it any more.
+    /// Whether the generation has ended, so that it serves no more reads or writes.
     pub(super) has_ended: bool,
-    /// A leader was heard, or there was none any more, since that was last asked.
+    /// Whether the member has heard from or lost a leader since this flag was last taken.
     had_leader: bool,
-    /// Indexes found for reads of this node.
+    /// The confirmed read indexes of local reads.
     pub(super) read_indexes: Vec<(u64, Index)>,
 }
 
 impl Raft {
-    /// The member that goes on from what its store gave back, or a new one.
+    /// Starts a member from its recovered state, or a new member if there is none.
     pub(crate) fn start(
         ctx: &mut Context,
         now: Instant,
@@ -110,7 +114,8 @@ impl Raft {
         recovered: Option<&Recovered>,
     ) -> Self {
         let hard_state = recovered.map(|recovered| recovered.hard_state);
-        // In memory nothing is remembered, so nothing may be taken for remembered: each start is another member.
+        // An in-memory member loses its votes and log in a restart, so each start is a new
+        // incarnation.
         let incarnation = hard_state.map_or_else(
             || Incarnation::from_rng(&mut ctx.rng),
             |hard| hard.incarnation,
@@ -143,8 +148,8 @@ impl Raft {
         raft
     }
 
-    /// The next member of this node, once it has left the present generation: one which has promised nothing and
-    /// has what `snapshot` covers, or nothing of no generation.
+    /// Returns the member that this node becomes after leaving its generation. The new member has
+    /// not voted. It starts from `snapshot`, or without a generation if that is `None`.
     pub(crate) fn next(&self, incarnation: Incarnation, snapshot: Option<&Manifest>) -> Self {
         let log = snapshot.map_or_else(Log::default, Log::after);
         let me = Member {
@@ -161,7 +166,7 @@ impl Raft {
         }
     }
 
-    /// A member with this log, which has promised nothing and knows of nobody.
+    /// Creates a member with this log that has not voted and knows no leader.
     fn new(
         config: Config,
         preference: LeadershipPreference,
@@ -203,13 +208,13 @@ impl Raft {
         }
     }
 
-    /// The same as a member that may only read.
+    /// Makes the member read-only.
     pub(crate) const fn only_read(&mut self) {
         self.may_write = false;
         self.preference = LeadershipPreference::Observer;
     }
 
-    // ---- What others may know ----
+    // ---- Accessors ----
 
     pub(crate) const fn me(&self) -> Member {
         self.me
@@ -267,7 +272,7 @@ impl Raft {
         self.leader
     }
 
-    /// The state of a leader, while it leads.
+    /// Returns the leader state, if this member leads.
     pub(crate) fn leading(&self) -> Option<&Leading> {
         match &self.state {
             State::Leader(leading) => Some(leading),
@@ -286,13 +291,14 @@ impl Raft {
         matches!(self.preference, LeadershipPreference::Observer)
     }
 
-    /// Where the log ends, as elections compare it.
+    /// Returns the position of the last log entry.
     pub(crate) fn last(&self) -> Position {
         self.log.last()
     }
 
-    /// The voters in force. Those of the last entry, committed or not: a majority of the ones before
-    /// could be found without any of those that have the new entry.
+    /// Returns the latest configuration in the log, whether or not it is committed. If it only took
+    /// effect on commit, the previous voters could form a majority without any member that has the
+    /// new entry.
     pub(crate) fn configuration(&self) -> &Arc<Configuration> {
         if mutant!(self.config, ConfigurationInForceOnCommit) {
             return self.log.configuration_as_of(self.commit);
@@ -314,13 +320,14 @@ impl Raft {
         self.configuration().is_voter(&self.me)
     }
 
-    /// Whether the leader has committed an entry of its own term: only then does it know how far the log
-    /// is committed (Ongaro and Ousterhout 2014, section 8).
+    /// Returns whether an entry of the current term is committed. Only then does a leader know the
+    /// true commit index (Ongaro and Ousterhout 2014, section 8).
     pub(crate) fn has_committed_in_term(&self) -> bool {
         self.log.term_at(self.commit) == Some(self.term)
     }
 
-    /// Whether there is a leader that was heard within the shortest election timeout.
+    /// Returns whether this member leads, or has heard from its leader within the minimum election
+    /// timeout.
     pub(crate) fn hears_leader(&self, now: Instant) -> bool {
         match (&self.state, self.leader, self.leader_heard_at) {
             (State::Leader(_), ..) => true,
@@ -329,48 +336,50 @@ impl Raft {
         }
     }
 
-    /// The shortest time without a sign of the present leader after which it counts as gone.
+    /// Returns the minimum time without a message after which the leader is presumed to have
+    /// failed.
     pub(crate) const fn leader_timeout(&self) -> Duration {
         self.leader_timeout
     }
 
-    /// The leader, where it can be sent to, or is the member itself.
+    /// Returns the leader if it is connected or is this member.
     pub(crate) fn reachable_leader(&self, ctx: &Context) -> Option<Member> {
         self.leader
             .filter(|leader| *leader == self.me || ctx.is_connected(leader))
     }
 
-    /// Whether a leader was heard, or there was none any more, since this was last asked.
+    /// Returns whether the member has heard from or lost a leader since the last call.
     pub(crate) const fn take_had_leader(&mut self) -> bool {
         std::mem::replace(&mut self.had_leader, false)
     }
 
-    /// The indexes that were found for reads of this node.
+    /// Takes the confirmed read indexes of local reads.
     pub(crate) fn take_read_indexes(&mut self) -> Vec<(u64, Index)> {
         std::mem::take(&mut self.read_indexes)
     }
 
-    // ---- What the group decides ----
+    // ---- Generation changes ----
 
-    /// The entry at `position` is committed, as a member has said that has left for that reason.
+    /// Commits the entry at `position`, on the report of a member that has left because that entry
+    /// was committed.
     pub(crate) fn note_committed(&mut self, position: Position) {
         if self.log.has(position) {
             self.commit = self.commit.max(position.index);
         }
     }
 
-    /// Takes note whether the generation has ended, as far as its log is applied.
+    /// Records whether the generation has ended, according to the applied log.
     pub(crate) const fn set_ended(&mut self, has_ended: bool) {
         self.has_ended = has_ended;
     }
 
-    /// Remembers that it leaves its generation under `seal`.
+    /// Records that the member leaves its generation under `seal`.
     pub(crate) fn note_left(&mut self, seal: Seal) {
         self.seals.rotate_right(1);
         self.seals[0] = Some(seal);
     }
 
-    /// The seal under which this node has left `generation`.
+    /// Returns the seal under which this node has left `generation`.
     pub(crate) fn seal_of(&self, generation: &Generation) -> Option<Seal> {
         let mut all = self.seals.iter().flatten();
         all.find(|seal| seal.generation() == *generation).copied()
@@ -405,26 +414,30 @@ impl Raft {
         self.await_leader(ctx, now);
     }
 
-    /// Leads the generation that it has formed, in this run alone. It says nothing of it before that is durable: else it
-    /// could forget it, and take part in another (schedule A-v).
+    /// Becomes the leader of the generation that this run has created.
+    ///
+    /// The leader sends nothing until the generation is durable. It could otherwise lose the
+    /// generation in a crash and join another one (schedule A-v).
     pub(crate) fn lead_as_creator(&mut self, ctx: &mut Context, now: Instant) {
         self.silent_until = ctx.disk.latest();
         self.lead(ctx, now);
     }
 
-    /// Votes for itself in the present term, which nobody else knows of.
+    /// Votes for this member in the current term, which no other member knows yet.
     pub(crate) fn vote_for_itself(&mut self, ctx: &mut Context) {
         self.vote = Some(self.me);
         self.persist_hard_state(ctx);
     }
 
-    /// Puts a snapshot in place of the log that it covers. Whether what followed in the log still does.
+    /// Replaces the log prefix that a snapshot covers. Returns whether the rest of the log was
+    /// retained.
     pub(crate) fn install(&mut self, ctx: &mut Context, now: Instant, manifest: &Manifest) -> bool {
         let position = manifest.position;
         if position.term > self.term {
             self.follow(ctx, now, position.term, None);
         }
-        // What follows an entry that both have is the same up to it and may be acknowledged already.
+        // If the log contains the snapshot's last entry, the later entries are valid and may
+        // already have been acknowledged.
         let keeps_log = self.log.has(position);
         if keeps_log {
             self.log.compact_through(position.index);
@@ -435,15 +448,16 @@ impl Raft {
         keeps_log
     }
 
-    /// Drops the log up to `index`, which a snapshot covers.
+    /// Compacts the log through `index`, which a snapshot must cover.
     pub(crate) fn compact_through(&mut self, ctx: &mut Context, index: Index) {
         self.log.compact_through(index);
         ctx.disk.compact_through(self.log.base().index);
     }
 
-    // ---- How the role changes ----
+    // ---- Role transitions ----
 
-    /// Follows in `term`, which is at least the present one: `leader`, or nobody yet.
+    /// Becomes a follower in `term`, which is at least the current term. `leader` is `None` if the
+    /// leader is unknown.
     pub(crate) fn follow(
         &mut self,
         ctx: &mut Context,
@@ -452,7 +466,7 @@ impl Raft {
         leader: Option<Member>,
     ) {
         if self.leading().is_some_and(|leading| leading.is_asleep) {
-            // Nobody would miss it.
+            // Quiescent followers would not notice that the leader has stepped down.
             self.resign(ctx);
         }
         if term > self.term {
@@ -470,7 +484,7 @@ impl Raft {
         self.set_leader(ctx, leader);
     }
 
-    /// The generation has a leader, or had one until now.
+    /// Records that the generation has a leader, or had one until now.
     pub(super) const fn note_leader(&mut self) {
         self.had_leader = true;
         self.is_needed = false;
@@ -490,19 +504,21 @@ impl Raft {
         }
     }
 
-    /// The shortest time without a heartbeat after which the present leader counts as gone, where it is awake.
+    /// Returns the minimum time without a heartbeat after which an active leader is presumed to
+    /// have failed.
     pub(super) fn usual_patience(&self, ctx: &Context) -> Duration {
         let peer = self.leader.and_then(|leader| ctx.peers.get(&leader.peer));
-        // The leader may have other settings, and send heartbeats less often than this member would.
+        // The leader may be configured with a longer heartbeat interval than this member.
         let patience = peer.map_or(Duration::ZERO, |peer| peer.patience);
         self.config.election_timeout.max(patience)
     }
 
-    /// A new wait for a leader begins.
+    /// Resets the election timer.
     pub(crate) fn await_leader(&mut self, ctx: &mut Context, now: Instant) {
         let (mut base, mut jitter) = (self.leader_timeout, self.config.election_timeout_jitter);
-        // The node of the leader is silent, and another one is to lead soon. The others may not have missed it yet, or have voted for one
-        // another. Longer each time: answers may take their time.
+        // The leader is unreachable, so a failed election is retried soon. The other voters may not
+        // have detected the failure yet, or may have split their votes. The backoff allows for slow
+        // replies.
         let soon = self.config.heartbeat_interval / 2;
         if let Some(rounds) = self.rounds
             && let soon = Backoff::exponential(soon, base).nth(rounds)
@@ -518,7 +534,7 @@ impl Raft {
         self.election_at = now + ctx.jittered(base, jitter).saturating_mul(factor);
     }
 
-    // ---- What is written and sent ----
+    // ---- Persistence and messaging ----
 
     pub(crate) fn persist_hard_state(&self, ctx: &mut Context) {
         let hard_state = HardState {
@@ -533,7 +549,7 @@ impl Raft {
         ctx.disk.hard_state(hard_state);
     }
 
-    /// Adds an entry of ours to the log, which we lead.
+    /// Appends an entry to the leader's own log.
     pub(crate) fn append_own(&mut self, ctx: &mut Context, payload: Payload) -> Index {
         let entry = Entry {
             term: self.term,
@@ -549,8 +565,8 @@ impl Raft {
         index
     }
 
-    /// A message to `peer`, in its present incarnation; `None` where that is not known, and where it is not for this
-    /// member to say.
+    /// Addresses a message to the current incarnation of `peer`. Returns `None` if that incarnation
+    /// is unknown, or if this member is read-only and may not send the message.
     fn envelope(&self, ctx: &Context, peer: PeerId, message: Message) -> Option<Envelope> {
         if !self.may_write && !access::may_say(&message) {
             return None;
@@ -566,22 +582,23 @@ impl Raft {
         })
     }
 
-    /// Sends at once. For what promises nothing, and for appends of a leader.
+    /// Sends a message immediately. Use this for a leader's appends and for messages that promise
+    /// nothing.
     pub(crate) fn send(&self, ctx: &mut Context, peer: PeerId, message: Message) {
         if let Some(envelope) = self.envelope(ctx, peer, message) {
             ctx.outputs.push_back(Output::Send(peer, envelope));
         }
     }
 
-    /// Sends once all that has been written so far is durable. For what promises something: a vote, an
-    /// acknowledgement, the generation that the member belongs to.
+    /// Sends a message once all previous writes are durable. Use this for promises, such as a vote,
+    /// an acknowledgement or the member's generation.
     pub(crate) fn send_durably(&self, ctx: &mut Context, peer: PeerId, message: Message) {
         if let Some(envelope) = self.envelope(ctx, peer, message) {
             ctx.disk.send_durably(peer, envelope, &mut ctx.outputs);
         }
     }
 
-    /// Sends to one incarnation of a peer, at once; not at all where it has begun another.
+    /// Sends a message immediately, unless the peer now runs another incarnation.
     pub(crate) fn send_to(&self, ctx: &mut Context, member: Member, message: Message) {
         if ctx.is_connected(&member) {
             self.send(ctx, member.peer, message);
@@ -592,7 +609,7 @@ impl Raft {
         matches!(&self.state, State::Leader(leading) if leading.heartbeat_at <= now)
     }
 
-    /// All that is due at some time, and why.
+    /// Returns all pending deadlines with their names.
     pub(crate) fn timeouts(&self) -> impl Iterator<Item = (Instant, &'static str)> {
         let leading = self.leading();
         let transfer = leading.and_then(|leading| leading.transfer);
@@ -607,12 +624,12 @@ impl Raft {
         all.into_iter().filter_map(|(at, why)| Some((at?, why)))
     }
 
-    /// Panics where an invariant does not hold. Looks at all of the log where `fully`.
+    /// Asserts the invariants. Checks the whole log if `fully` is set.
     pub(crate) fn check(&self, fully: bool) {
         self.log.check(fully);
         assert!(
             self.commit <= self.last().index,
-            "committed up to {}, and the log ends at {}",
+            "the commit index is {}, but the log ends at {}",
             self.commit,
             self.last()
         );
@@ -623,8 +640,8 @@ impl Raft {
             self.term
         );
         if let State::Leader(leading) = &self.state {
-            assert_eq!(leading.term, self.term, "a leader leads its own term");
-            assert_eq!(self.leader, Some(self.me), "a leader follows itself");
+            assert_eq!(leading.term, self.term, "the leader state belongs to the current term");
+            assert_eq!(self.leader, Some(self.me), "a leader records itself as the leader");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Values that the tests of the stores are made of.
+//! Test fixtures.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
@@ -63,7 +63,7 @@ pub(crate) fn manifest(index: u64, chunks: usize) -> Manifest {
     }
 }
 
-/// A member of a generation, with a log of the first entry and `entries` after it, none of which it knows to be committed.
+/// Returns a member whose log has the genesis entry followed by `entries`, none of them committed.
 pub(super) fn member(entries: &[Entry]) -> (Context, Raft) {
     let me = Member {
         peer: PeerId::from_bytes([1; 32]),
@@ -90,6 +90,6 @@ pub(super) fn member(entries: &[Entry]) -> (Context, Raft) {
     let who = (me.peer, LeadershipPreference::Normal);
     let mut raft = Raft::start(&mut ctx, Instant::ZERO, Config::default(), who, None);
     raft.create(&mut ctx, Instant::ZERO, genesis);
-    assert!(raft.put(&mut ctx, entries.to_vec()), "they follow");
+    assert!(raft.put(&mut ctx, entries.to_vec()), "the entries follow the genesis entry");
     (ctx, raft)
 }

@@ -129,7 +129,8 @@ impl Raft {
         }
     }
 
-    /// Tells the target once it has the whole log; goes on leading where that takes too long.
+    /// Sends `TimeoutNow` once the target has the whole log, or aborts the transfer at its
+    /// deadline.
     pub(crate) fn go_on_with_transfer(&mut self, ctx: &mut Context, now: Instant) {
         let (last, timeout) = (self.log.last().index, self.config.election_timeout);
         let term = self.term;
@@ -141,7 +142,7 @@ impl Raft {
         };
         if now >= transfer.until {
             leading.transfer = None;
-            // Commands that have waited are to get through before the next one.
+            // Pending commands must be able to commit before the next transfer.
             leading.no_transfer_before = now + TRANSFER_PAUSE * timeout;
             return;
         }
@@ -156,8 +157,10 @@ impl Raft {
         }
     }
 
-    /// Whether this member leads, and the log may grow: the target of a handover must have all of it, so it stands still
-    /// meanwhile (schedule H29). What follows the end of a generation has no effect.
+    /// Returns whether this member leads and may append entries.
+    ///
+    /// The log must not grow during a transfer, because the target needs all of it (schedule H29).
+    /// Entries after the end of a generation would have no effect.
     pub(crate) const fn takes_commands(&self) -> bool {
         match &self.state {
             State::Leader(leading) => leading.transfer.is_none() && !self.has_ended,

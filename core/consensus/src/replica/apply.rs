@@ -1,7 +1,7 @@
-//! The replicated state of one member: what the committed entries have made of it.
+//! Applies committed entries to one member's replicated state.
 //!
-//! [`Replica::apply`] takes the log entry by entry. At indexes that all members derive alike it keeps a
-//! frozen state, which becomes a snapshot only once somebody asks for one.
+//! [`Replica::apply`] processes the log in order. At snapshot points, which are equal on all
+//! members, it freezes the state. A frozen state is only encoded as a snapshot on demand.
 
 use std::sync::Arc;
 
@@ -20,17 +20,17 @@ use crate::{
     StorageClass, Summary, Verdict, Version, chunk_digest,
 };
 
-/// About so many bytes are in one chunk of a snapshot.
+/// The approximate size of a snapshot chunk in bytes.
 pub(crate) const CHUNK_LEN: usize = 64 << 10;
 
-/// No command is applied with others whose outputs have so many bytes together already: a session that keeps less of
-/// them lets them go before there are more.
+/// The output size at which a run of commands ends. This lets a session with a lower limit evict
+/// outputs before more are produced.
 const RUN_BYTES: usize = 256 << 10;
 
-/// So many commands the state machine is handed at once, at most.
+/// The maximum number of commands per call to the state machine.
 const RUN_COUNT: usize = 256;
 
-/// The state machine, the sessions, and how far both have come.
+/// The state machine, the sessions and the applied position.
 pub(crate) struct Replica<S: StateMachine> {
     config: Config,
     owner: Owner,
@@ -44,10 +44,10 @@ pub(crate) struct Replica<S: StateMachine> {
     configuration: Configuration,
     configured_at: Index,
     rules: Rules,
-    /// The latest release of the rules that it knows.
+    /// The latest release of the rules that this member supports.
     knows: u16,
     latest: Latest<S::Frozen>,
-    /// Bytes of the entries that were applied since the last snapshot point.
+    /// The size of the entries that were applied since the last snapshot point.
     bytes_since_point: u64,
     /// Durable states that restores have replaced, and that have no backup yet.
     replaced: Vec<Replaced>,
@@ -56,18 +56,18 @@ pub(crate) struct Replica<S: StateMachine> {
 /// The latest snapshot.
 #[derive(Debug)]
 enum Latest<F> {
-    /// There was no snapshot point yet.
+    /// No snapshot point has been reached yet.
     None,
-    /// Nobody has asked for it yet.
+    /// The state is frozen, but has not been encoded yet.
     Frozen(Box<Frozen<F>>),
-    /// It was made, or installed.
+    /// The snapshot was encoded or installed.
     Made {
         snapshot: Arc<Snapshot>,
         summary: Box<Summary>,
     },
 }
 
-/// All that a snapshot is made of.
+/// The unencoded contents of a snapshot.
 #[derive(Debug)]
 struct Frozen<F> {
     generation: Generation,
@@ -83,50 +83,49 @@ struct Frozen<F> {
     state: F,
 }
 
-/// What stands before the sessions in the first chunk of a snapshot.
+/// The data that precedes the sessions in the first chunk of a snapshot.
 #[derive(Debug, Serialize, Deserialize)]
 struct Header {
-    /// How many client commands have been applied.
+    /// The number of applied client commands.
     commands: u64,
     standing: Standing,
     rules: Rules,
-    /// Bytes of the entries that were applied since the last snapshot point: a member that begins with this snapshot takes
-    /// the next one where the others do.
+    /// The size of the entries that were applied since the last snapshot point. With it, a member
+    /// that starts from this snapshot reaches the same next snapshot point as the others.
     bytes_since_point: u64,
-    /// How many chunks hold the sessions and what has come of a backup, the first included.
+    /// The number of chunks, including the first, that hold the sessions and any partial backup.
     session_chunks: u32,
 }
 
-/// What an entry means for the calls of this node.
+/// The effect of an entry on this node's calls.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Applied {
-    /// This run of the node has a session.
+    /// A session is open for this run of the node.
     Opened(SessionId),
-    /// Commands of this run have ended, now or earlier.
+    /// Commands of this run have completed, in this entry or an earlier one.
     Ended {
-        /// Their session.
         session: SessionId,
-        /// The first of them there.
+        /// The sequence number of the first command.
         first: Sequence,
-        /// Their outputs; `None` for one command whose output is no longer kept.
+        /// The outputs, or `None` for a single command whose output was evicted.
         outputs: Option<Outputs>,
     },
-    /// Commands of this run were passed over: one before them was missing.
+    /// Commands of this run were skipped, because an earlier command is missing.
     Gap {
-        /// Their session.
         session: SessionId,
-        /// The command that is missing.
+        /// The sequence number of the missing command.
         expected: Sequence,
     },
-    /// Commands of a session that has ended, whoever's it was, were refused.
+    /// Commands were rejected because their session has ended. The session may belong to any
+    /// member.
     UnknownSession(SessionId),
 }
 
 impl<S: StateMachine> Replica<S> {
-    /// The replica before the first entry; `state` is the state before any command, `owner` the present run
-    /// of this node.
+    /// Creates a replica with an empty log. `state` is the initial state, and `owner` is the
+    /// current run of this node.
     pub(crate) fn new(config: Config, owner: Owner, state: S) -> Self {
-        // Until the first entry says what they are.
+        // These placeholder rules apply until the genesis entry replaces them.
         let rules = Rules::new(0, state.signature(), &config);
         Self {
             config,
@@ -148,7 +147,7 @@ impl<S: StateMachine> Replica<S> {
         }
     }
 
-    /// The same for a version of the library that knows the rules up to this release.
+    /// Sets the latest supported release of the rules, to emulate another library version.
     pub(crate) const fn knowing(mut self, release: u16) -> Self {
         self.knows = release;
         self
@@ -167,8 +166,10 @@ impl<S: StateMachine> Replica<S> {
         Ok(())
     }
 
-    /// Goes on as `owner`, who leads alone the generation that goes on from this one after all that is applied. Gives
-    /// the snapshot that it begins with, at `position`; `None` where the state could not be restored from one.
+    /// Starts a recovered generation from the applied state, with `owner` as its only voter.
+    ///
+    /// Returns the generation's initial snapshot at `position`, or `None` if the state could not be
+    /// restored from a snapshot.
     pub(crate) fn recover(
         &mut self,
         owner: Owner,
@@ -177,7 +178,7 @@ impl<S: StateMachine> Replica<S> {
         (ancestor, by_operator): (Ancestor, bool),
     ) -> Option<Arc<Snapshot>> {
         self.owner = owner;
-        // The member that they were of is another one now.
+        // The sessions belong to incarnations that have ended.
         self.sessions = Sessions::default();
         self.restoring = Restoring::default();
         self.standing = self.standing.recovered(&self.config, ancestor, by_operator);
@@ -197,10 +198,11 @@ impl<S: StateMachine> Replica<S> {
         Some(snapshot)
     }
 
-    /// Goes on as `owner`, with a snapshot of another generation.
+    /// Switches to another generation by installing its snapshot, and continues as `owner`.
     ///
     /// # Errors
-    /// As [`install`](Self::install). Nothing has changed then.
+    ///
+    /// Fails like [`install`](Self::install), and changes nothing in that case.
     pub(crate) fn go_over(
         &mut self,
         owner: Owner,
@@ -211,12 +213,12 @@ impl<S: StateMachine> Replica<S> {
         Ok(())
     }
 
-    /// The state as chunks; none where it could not be restored from them.
+    /// Encodes the state as chunks. Returns no chunks if the state could not be restored from them.
     pub(crate) fn chunks(&self) -> Vec<Bytes> {
         self.state.freeze().chunks(CHUNK_LEN).unwrap_or_default()
     }
 
-    /// Reports what becomes of the session of `owner`, which is another name for the present run of this node.
+    /// Sets the owner whose session is reported, which is an alias of this node's current run.
     pub(crate) const fn be_called(&mut self, owner: Owner) {
         self.owner = owner;
     }
@@ -235,28 +237,26 @@ impl<S: StateMachine> Replica<S> {
         self.bytes_since_point = 0;
     }
 
-    /// The state machine.
     pub(crate) const fn state(&self) -> &S {
         &self.state
     }
 
-    /// The sessions.
     pub(crate) const fn sessions(&self) -> &Sessions {
         &self.sessions
     }
 
-    /// The parts of a backup that have come.
+    /// Returns the received parts of a backup.
     #[cfg(test)]
     pub(super) const fn restoring(&self) -> &Restoring {
         &self.restoring
     }
 
-    /// The last entry that was applied.
+    /// Returns the position of the last applied entry.
     pub(crate) const fn applied(&self) -> Position {
         self.applied
     }
 
-    /// How many client commands have been applied.
+    /// Returns the number of applied client commands.
     pub(crate) const fn commands(&self) -> u64 {
         self.commands
     }
@@ -266,7 +266,7 @@ impl<S: StateMachine> Replica<S> {
         &self.standing
     }
 
-    /// The rules by which the next entry is applied.
+    /// Returns the rules under which the next entry is applied.
     pub(crate) fn rules(&self) -> Rules {
         if mutant!(self.config, RulesOfMember) {
             return Rules::new(self.rules.release, self.rules.machine, &self.config);
@@ -274,12 +274,12 @@ impl<S: StateMachine> Replica<S> {
         self.rules
     }
 
-    /// The generation, once its creation was applied.
+    /// Returns the generation, or `None` before the first entry is applied.
     pub(crate) const fn generation(&self) -> Option<Generation> {
         self.generation
     }
 
-    /// Where the latest snapshot lies.
+    /// Returns the position of the latest snapshot.
     pub(crate) fn snapshot_position(&self) -> Option<Position> {
         match &self.latest {
             Latest::None => None,
@@ -288,12 +288,12 @@ impl<S: StateMachine> Replica<S> {
         }
     }
 
-    /// Applies the committed entry after the last one, and reports what concerns this node's calls.
+    /// Applies the next committed entry, and reports its effects on this node's calls.
     pub(crate) fn apply(&mut self, entry: &Entry, report: &mut impl FnMut(Applied)) {
         debug_assert_eq!(
             entry.index,
             self.applied.index.next(),
-            "entries are applied in order, none twice"
+            "entries are applied in order, exactly once"
         );
         match &entry.payload {
             Payload::Genesis(genesis) => {
@@ -311,8 +311,8 @@ impl<S: StateMachine> Replica<S> {
             Payload::Configuration(configuration) => {
                 self.configure(entry.index, configuration.clone());
             }
-            // Members that have gone over have never seen what lies behind the seal. A caller sends its commands again where
-            // the generation is reopened.
+            // Members that have switched generations never see the entries after the seal. Callers
+            // retry their commands if the generation is reopened.
             Payload::Open(_) | Payload::Commands(_)
                 if !self.standing.is_open() && !mutant!(self.config, AppliedBehindSeal) => {}
             Payload::Open(owner) => self.open(SessionId(entry.index), *owner, report),
@@ -339,8 +339,9 @@ impl<S: StateMachine> Replica<S> {
             Payload::Blank | Payload::SnapshotPoint => {}
         }
         self.applied = entry.position();
-        // Every member freezes at the same indexes, so that one snapshot may be had from several of them: all
-        // have counted the same entries since the last one, which may also have come from another.
+        // All members freeze at the same indexes, so that one snapshot can be fetched from several
+        // of them. They all count the same entries since the last snapshot point, even if they
+        // started from another member's snapshot.
         self.bytes_since_point += entry.size() as u64;
         let rules = self.rules();
         let is_due = entry.index.0.is_multiple_of(rules.snapshot_interval)
@@ -383,7 +384,7 @@ impl<S: StateMachine> Replica<S> {
     fn open(&mut self, id: SessionId, owner: Owner, report: &mut impl FnMut(Applied)) {
         let opened = self.sessions.open(id, owner, self.rules().sessions_max);
         if self.sessions.get(self.restoring.session).is_none() {
-            // Nothing more comes of the backup that came in it.
+            // The session of the partial backup has ended, so no further parts can arrive.
             self.restoring = Restoring::default();
         }
         if let Some(session) = opened
@@ -402,7 +403,7 @@ impl<S: StateMachine> Replica<S> {
         let backed_up = self.version().filter(|_| self.needs_backup());
         let config = &self.config;
         let id = batch.session;
-        // Created here, a session that had ended would begin anew, and what it applied before with it.
+        // Recreating a session that has ended would allow its commands to be applied again.
         if mutant!(config, SessionImplicit) && self.sessions.get(id).is_none() {
             let mut session = Session::new(self.owner, id);
             session.skip_to(batch.first);
@@ -417,8 +418,8 @@ impl<S: StateMachine> Replica<S> {
         let is_own = session.owner() == self.owner;
         session.touch(context.index, batch.acked_through);
         let expected = session.last().next();
-        // A command before these was lost on its way. Were they applied, its retry would be taken for a
-        // duplicate: acknowledged, and never applied.
+        // An earlier command was lost in transit. If these commands were applied, its retry would
+        // be treated as a duplicate, and be acknowledged without ever being applied.
         let mut is_gap = batch.first > expected;
         if is_gap && mutant!(config, GapAccepted) {
             session.skip_to(batch.first);
@@ -443,7 +444,7 @@ impl<S: StateMachine> Replica<S> {
         while sequence <= session.last()
             && let Some(command) = commands.next()
         {
-            // It was sent again while its first copy was on its way: once is enough.
+            // This command is a duplicate, which was retried while the original was in flight.
             if mutant!(config, AppliedTwice)
                 && let Some(command) = command
             {
@@ -500,7 +501,7 @@ impl<S: StateMachine> Replica<S> {
             return;
         };
         let frozen = self.frozen(generation);
-        // The log can be dropped below a snapshot point.
+        // The log is compacted below a snapshot point, so the state must be restorable.
         if frozen.state.is_restorable(CHUNK_LEN) {
             self.latest = Latest::Frozen(Box::new(frozen));
         }
@@ -522,8 +523,11 @@ impl<S: StateMachine> Replica<S> {
         }
     }
 
-    /// The snapshot of the latest snapshot point. Made at the first call after that point, in time
-    /// proportional to the state; the same afterwards. `None` where there was no such point, or the state could not be restored.
+    /// Returns the snapshot at the latest snapshot point, or `None` if there is no such point or
+    /// the state could not be restored.
+    ///
+    /// The first call after each point encodes the state, in time proportional to its size. Later
+    /// calls return the cached snapshot.
     pub(crate) fn snapshot(&mut self) -> Option<Arc<Snapshot>> {
         if let Latest::Frozen(frozen) = &self.latest {
             let summary = Box::new(frozen.summary());
@@ -546,7 +550,7 @@ impl<S: StateMachine> Replica<S> {
         Some(self.standing.summary(self.generation?))
     }
 
-    /// The latest snapshot, or one of the present state where there is none yet.
+    /// Returns the latest snapshot, or a snapshot of the current state if there is none yet.
     pub(crate) fn latest_snapshot(&mut self) -> Option<Arc<Snapshot>> {
         if matches!(self.latest, Latest::None) {
             self.latest = Latest::Frozen(Box::new(self.frozen(self.generation?)));
@@ -573,12 +577,13 @@ impl<S: StateMachine> Replica<S> {
         self.snapshot()
     }
 
-    /// Puts a snapshot in place of the present state. The caller has seen that it lies above what is
-    /// applied.
+    /// Replaces the state with a snapshot. The caller must have checked that the snapshot is newer
+    /// than the applied state.
     ///
     /// # Errors
-    /// Where a chunk is not the one that the manifest names, or the chunks are no sessions and no state of
-    /// this state machine. Nothing has changed then.
+    ///
+    /// Fails if a chunk does not match the manifest, or if the sessions or the state are invalid
+    /// for this state machine. Nothing changes in that case.
     pub(crate) fn install(&mut self, snapshot: &Arc<Snapshot>) -> Result<(), RestoreError> {
         let manifest = &snapshot.manifest;
         let Parsed {
@@ -587,19 +592,19 @@ impl<S: StateMachine> Replica<S> {
             restoring,
             state,
         } = parse(snapshot)?;
-        // Bytes of another state machine may be read as a state of this one.
+        // The bytes of another state machine could decode successfully by accident.
         let difference = header.rules.difference(self.state.signature(), self.knows);
         if let Some(difference) = difference {
             return Err(RestoreError(difference.to_string()));
         }
         self.state.restore(state)?;
-        // Without the sessions, a command that the state holds already would be applied again.
+        // Without the sessions, a command that the state already includes could be applied again.
         self.sessions = if mutant!(self.config, SessionsLostInSnapshot) {
             Sessions::default()
         } else {
             sessions
         };
-        // Without what has come of a backup, this member would not put it back with the others.
+        // Without the partial backup, this member could not complete the restore like the others.
         self.restoring = if mutant!(self.config, BackupLostInSnapshot) {
             Restoring::default()
         } else {
@@ -628,8 +633,8 @@ fn backup<S: StateMachine>(state: &S, version: Option<Version>) -> Option<Replac
     })
 }
 
-/// Has `state` apply the next commands, and gives what came of them: of all that are left, unless their outputs are
-/// so large that the first should go before the last are made.
+/// Applies the remaining commands and returns their outputs. Stops early if the outputs are so
+/// large that the first ones may have to be evicted before more are produced.
 fn run<S: StateMachine>(
     state: &mut S,
     context: ApplyContext,
@@ -646,7 +651,8 @@ fn run<S: StateMachine>(
             command
         });
         state.apply_batch(context, &mut next.fuse(), &mut outputs);
-        // One that cannot go on gives no outputs; the worker that drives it lets nothing out that came of it.
+        // A failed state machine produces no outputs. The worker that drives it discards these
+        // placeholders.
         while outputs.len() < before + taken {
             outputs.push(&[]);
         }
@@ -666,7 +672,7 @@ impl<F> Frozen<F> {
 }
 
 impl<F: FrozenState> Frozen<F> {
-    /// `None` where the state could not be restored from it.
+    /// Encodes the snapshot. Returns `None` if the state could not be restored from it.
     fn to_snapshot(&self) -> Option<Snapshot> {
         let state = self.state.chunks(CHUNK_LEN)?;
         let mut sessions = self.sessions.encode();
@@ -697,15 +703,18 @@ impl<F: FrozenState> Frozen<F> {
     }
 }
 
-/// What a snapshot says of its generation.
+/// The information in a snapshot about its generation.
 pub(crate) struct Origin {
     pub(crate) summary: Summary,
     standing: Standing,
 }
 
 impl Origin {
+    /// Extracts the information from `snapshot`.
+    ///
     /// # Errors
-    /// Where it is no snapshot.
+    ///
+    /// Fails if the snapshot is invalid.
     pub(crate) fn of(snapshot: &Snapshot) -> Result<Self, RestoreError> {
         let header = parse(snapshot)?.header;
         let generation = snapshot.manifest.generation;
@@ -715,27 +724,27 @@ impl Origin {
         })
     }
 
-    /// What is remembered of a generation that this one continues.
+    /// Returns the record of a generation that this one continues.
     pub(crate) fn ancestor(&self, generation: &Generation) -> Option<Ancestor> {
         self.standing.ancestor(generation)
     }
 }
 
-/// The parts of a snapshot.
+/// The decoded parts of a snapshot.
 struct Parsed<'a> {
     header: Header,
     sessions: Sessions,
     restoring: Restoring,
-    /// The chunks of the state.
+    /// The chunks of the application state.
     state: &'a [Bytes],
 }
 
-/// Takes a snapshot apart, and checks it.
+/// Decodes and validates a snapshot.
 fn parse(snapshot: &Snapshot) -> Result<Parsed<'_>, RestoreError> {
     let Snapshot { manifest, chunks } = snapshot;
     if manifest.chunks.len() != chunks.len() {
         return Err(RestoreError(format!(
-            "it has {} chunks, and its manifest names {}",
+            "found {} chunks, but the manifest lists {}",
             chunks.len(),
             manifest.chunks.len()
         )));
@@ -743,10 +752,10 @@ fn parse(snapshot: &Snapshot) -> Result<Parsed<'_>, RestoreError> {
     let mut digests = manifest.chunks.iter().zip(chunks);
     if let Some(at) = digests.position(|(digest, chunk)| *digest != chunk_digest(chunk)) {
         return Err(RestoreError(format!(
-            "chunk {at} is not the one that its manifest names"
+            "chunk {at} does not match its digest in the manifest"
         )));
     }
-    let unreadable = |cause: &dyn std::fmt::Display| RestoreError(format!("its sessions: {cause}"));
+    let unreadable = |cause: &dyn std::fmt::Display| RestoreError(format!("invalid session data: {cause}"));
     let first = chunks.first().ok_or_else(|| unreadable(&"missing"))?;
     let (header, rest): (Header, _) =
         postcard::take_from_bytes(first).map_err(|error| unreadable(&error))?;
@@ -756,7 +765,7 @@ fn parse(snapshot: &Snapshot) -> Result<Parsed<'_>, RestoreError> {
     let split = (header.session_chunks as usize).max(1);
     let (sessions, state) = chunks
         .split_at_checked(split)
-        .ok_or_else(|| unreadable(&"not all there"))?;
+        .ok_or_else(|| unreadable(&"missing chunks"))?;
     let mut bytes = rest.to_vec();
     for chunk in &sessions[1..] {
         bytes.extend_from_slice(chunk);
@@ -775,7 +784,7 @@ fn parse(snapshot: &Snapshot) -> Result<Parsed<'_>, RestoreError> {
 
 #[cfg(test)]
 pub(crate) mod testing {
-    //! A small state machine, and entries for it.
+    //! A minimal state machine and entry constructors for tests.
 
     use bytes::Bytes;
     use smalti_base::id::{GroupId, Incarnation, PeerId};
@@ -783,7 +792,7 @@ pub(crate) mod testing {
     use super::*;
     use crate::{CommandsBuilder, Genesis, Member, Run, Term};
 
-    /// The commands it was given, in order. The output is the place that a command got.
+    /// A state machine that appends each command to a list, and outputs its position in the list.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub(crate) struct List(pub(crate) im::Vector<(u64, Bytes)>);
 
@@ -839,7 +848,7 @@ pub(crate) mod testing {
         creation_by(&Config::default())
     }
 
-    /// The creation by a member with this configuration.
+    /// Returns the genesis entry of a creator with this configuration.
     pub(crate) fn creation_by(config: &Config) -> Entry {
         let machine = Rules::default().machine;
         let genesis = Genesis {
@@ -894,13 +903,13 @@ mod tests {
         reports
     }
 
-    /// Applies a creation by the replica's own configuration.
+    /// Applies a genesis entry with the replica's own configuration.
     fn apply_first(replica: &mut Replica<List>) -> Vec<Applied> {
         let creation = creation_by(&replica.config);
         apply(replica, &creation)
     }
 
-    /// What is reported of several commands together, as if it were of each by itself.
+    /// Splits a report into one report per command.
     fn one_by_one(applied: Applied) -> Vec<Applied> {
         match applied {
             Applied::Ended {
@@ -920,7 +929,7 @@ mod tests {
         }
     }
 
-    /// Applies `payloads` after what was applied already, and gives all reports.
+    /// Applies `payloads` as the next entries, and returns all reports.
     fn apply_all(replica: &mut Replica<List>, payloads: Vec<Payload>) -> Vec<Applied> {
         let entries = payloads.into_iter().zip(replica.applied.index.0 + 1..);
         entries
@@ -928,7 +937,7 @@ mod tests {
             .collect()
     }
 
-    /// A replica of peer 1 with the creation and a session of its own, 2, and one of peer 2's, 3.
+    /// Returns a replica of peer 1 in which peer 1 has session 2 and peer 2 has session 3.
     fn with_sessions(snapshot_interval: u64) -> Replica<List> {
         let mut replica = replica(1, snapshot_interval);
         assert_eq!(apply_first(&mut replica), []);
@@ -1089,7 +1098,7 @@ mod tests {
                 let theirs = late.snapshot_position().map(|at| at.index);
                 assert_eq!(
                     theirs, point,
-                    "who began with a snapshot has the same points"
+                    "a member that started from a snapshot has the same snapshot points"
                 );
             }
         }
@@ -1122,7 +1131,7 @@ mod tests {
         assert_eq!(at_5.manifest.configured_at, Index(1));
         assert!(
             Arc::ptr_eq(&at_5, &replica.snapshot().unwrap()),
-            "made once"
+            "the snapshot is encoded once"
         );
 
         apply_all(
@@ -1144,7 +1153,7 @@ mod tests {
         assert_eq!(other.commands(), 2);
         assert!(
             Arc::ptr_eq(&at_7, &other.snapshot().unwrap()),
-            "passed on as it is"
+            "an installed snapshot is served unchanged"
         );
     }
 
@@ -1162,7 +1171,7 @@ mod tests {
         let snapshot = replica.snapshot().unwrap();
         assert!(
             snapshot.chunks.len() > 2,
-            "one for sessions and one for the state at least"
+            "the sessions span several chunks"
         );
         assert!(
             snapshot
@@ -1195,28 +1204,28 @@ mod tests {
         apply_first(&mut before);
         for (what, snapshot) in [
             (
-                "a chunk is another",
+                "modified chunk",
                 changed(&|it| it.chunks[parts - 1] = Bytes::new(), false),
             ),
             (
-                "a chunk is missing",
+                "missing chunk",
                 changed(&|it| it.chunks.truncate(1), false),
             ),
             (
-                "a name is missing",
+                "missing digest",
                 changed(&|it| it.manifest.chunks.truncate(1), false),
             ),
-            ("nothing is there", changed(&|it| it.chunks.clear(), true)),
+            ("no chunks", changed(&|it| it.chunks.clear(), true)),
             (
-                "it has no sessions",
+                "missing sessions",
                 changed(&|it| it.chunks[0] = Bytes::new(), true),
             ),
             (
-                "its sessions are none",
+                "invalid sessions",
                 changed(&|it| it.chunks[0] = other_sessions.clone(), true),
             ),
             (
-                "its state is none",
+                "invalid state",
                 changed(&|it| it.chunks[parts - 1] = Bytes::new(), true),
             ),
         ] {
@@ -1315,8 +1324,8 @@ mod tests {
     #[derive(Clone, Debug)]
     enum Step {
         Open(u8),
-        /// Which session, how far from the expected number the batch begins, and for each command whether
-        /// it was given up.
+        /// A batch, given by its session, its offset from the expected sequence number, and whether
+        /// each command is cancelled.
         Batch(prop::sample::Index, i64, Vec<bool>),
         Blank,
         SnapshotPoint,
@@ -1334,8 +1343,8 @@ mod tests {
         prop::collection::vec(step, 0..60)
     }
 
-    /// A log of `steps`, and the commands that are to be applied, by session and number. With each session
-    /// it is kept which number is next: a table of sessions in its simplest form.
+    /// Returns the log for `steps`, and the session and sequence number of each command that must
+    /// be applied. The model tracks only the next sequence number of each session.
     fn log(steps: &[Step]) -> (Vec<Entry>, Vec<(u64, u64)>) {
         let mut entries = vec![creation()];
         let mut opened: Vec<(u64, u8)> = Vec::new();
@@ -1353,7 +1362,7 @@ mod tests {
                 Step::Blank => Payload::Blank,
                 Step::SnapshotPoint => Payload::SnapshotPoint,
                 Step::Batch(session, shift, given_up) => {
-                    // One that was never opened among them.
+                    // The candidates include a session that was never opened.
                     let sessions = opened.iter().map(|(id, _)| *id).chain([1_000]);
                     let sessions: Vec<u64> = sessions.collect();
                     let session = sessions[session.index(sessions.len())];
@@ -1398,7 +1407,7 @@ mod tests {
             let applied: Vec<_> = items(&replica).into_iter().map(<[u8]>::to_vec).collect();
             prop_assert_eq!(&applied, &expected);
             prop_assert_eq!(replica.commands(), expected.len() as u64);
-            // What is reported of one command never changes, and is what was applied.
+            // All reports of one command are equal, and match the applied state.
             let mut known = std::collections::BTreeMap::new();
             for report in reports {
                 let Applied::Ended { session, first: sequence, outputs } = report else {

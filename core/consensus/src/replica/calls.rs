@@ -1,8 +1,9 @@
-//! The calls of this node: its commands, from the call to the outcome.
+//! The client side of sessions, which tracks this node's commands until they complete.
 //!
-//! All commands of one run of the node form one session. They are numbered when they are packed, sent in
-//! order, and sent again until the log has decided on each; what it decided is learnt from this node's own
-//! [`Replica`](super::apply::Replica), never from the leader.
+//! All commands of one run of the node form one session. They get sequence numbers when they are
+//! batched, are sent in order, and are retried until the log determines their outcome. The client
+//! learns each outcome from the local [`Replica`](super::apply::Replica), and never from the
+//! leader.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,73 +17,73 @@ use crate::{
     Outputs, Owner, Rejection, Sequence, SessionId, Term, Version,
 };
 
-/// So many calls may wait.
+/// The maximum number of pending calls.
 pub(crate) const WAITING_MAX: usize = 65_536;
 
-/// The commands of waiting calls may have so many bytes.
+/// The maximum total size of the pending commands in bytes.
 pub(crate) const WAITING_BYTES_MAX: usize = 64 << 20;
 
-/// So many commands go in one batch.
+/// The maximum number of commands in a batch.
 const BATCH_COUNT_MAX: u32 = 4_096;
 
-/// No command is added to a batch of so many bytes.
+/// The size in bytes at which a batch is full.
 const BATCH_BYTES_MAX: usize = 256 << 10;
 
-/// While so many batches are sent and not decided on, another goes only when it is full: what comes meanwhile goes
-/// together, since most of what a batch costs all members does not depend on what is in it.
+/// The number of in-flight batches at which only full batches are still sent. New commands then
+/// accumulate, because most of the cost of a batch is independent of its size.
 const FLIGHTS_MAX: usize = 4;
 
-/// Nothing is sent while so many bytes are sent and not decided on.
+/// The number of in-flight bytes at which no new batch is sent.
 const WINDOW_BYTES: usize = 8 << 20;
 
-/// The calls of one run of this node.
+/// The pending calls of one run of this node.
 #[derive(Debug)]
 pub(crate) struct Client {
     owner: Owner,
     forward_timeout: Duration,
     session: Option<SessionId>,
-    /// Calls whose commands have no number yet, in order.
+    /// The calls that have no sequence number yet, in order.
     queue: VecDeque<Queued>,
-    /// Calls whose commands have a number, in its order, from the first that has not ended.
+    /// The calls that have a sequence number, in order, starting at the first incomplete one.
     sent: VecDeque<Sent>,
-    /// The number of the first in `sent`, or of the next command.
+    /// The sequence number of the first call in `sent`, or of the next command if it is empty.
     front: Sequence,
     /// The batches that hold the commands of `sent`.
     flights: VecDeque<Flight>,
-    /// How many of `flights` are due.
+    /// The number of `flights` that must be resent.
     due: usize,
-    /// How many of `queue` were given up.
+    /// The number of elements of `queue` that were cancelled.
     holes: usize,
-    /// Calls that have not ended.
+    /// The number of incomplete calls.
     waiting: usize,
     queue_count: usize,
     queue_bytes: usize,
     flight_bytes: usize,
-    /// Where to everything goes.
+    /// The leader and term to which commands are sent.
     target: Option<(Member, Term)>,
-    /// The target refuses commands; it is asked again at the deadline.
+    /// Whether the target has rejected commands. They are retried at the deadline.
     refused: bool,
-    /// When what was sent, and has brought nothing since, is sent again.
+    /// The time at which unanswered requests are resent.
     deadline: Option<Instant>,
-    /// All was sent again when this was the first command not ended: gaps before that is decided on are
-    /// known already.
+    /// The first incomplete command at the time of the last resend. Further gap reports for that
+    /// command are redundant.
     resent_from: Option<Sequence>,
-    /// Calls that have ended, each outcome with the first of them.
+    /// The outcomes to report, each with the id of its first call.
     ended: VecDeque<(CallId, Outcome)>,
     stopped: bool,
 }
 
-/// Calls that were made together, and whose commands have no number yet.
+/// Calls that were submitted together and have no sequence numbers yet.
 #[derive(Debug)]
 struct Queued {
-    /// The first of them.
+    /// The id of the first call.
     first: CallId,
-    /// Their commands. None: they were given up, and leave no place in the session.
+    /// The commands. Empty if all were cancelled, in which case they use no sequence numbers.
     commands: Commands,
 }
 
 impl Queued {
-    /// The last of the calls, or the one before the first where there is none.
+    /// Returns the id of the last call, or the id before `first` if there are none.
     const fn last(&self) -> u64 {
         self.first
             .0
@@ -91,44 +92,45 @@ impl Queued {
     }
 }
 
-/// A call whose command has a number.
+/// A call that has a sequence number.
 #[derive(Clone, Copy, Debug)]
 struct Sent {
     call: CallId,
     state: SentState,
-    /// It was made together with the one before it.
+    /// Whether the call was submitted together with the previous one.
     is_joined: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SentState {
     Waiting,
-    /// The caller waits no longer; the log decides whether the command or its absence came first.
+    /// The call was cancelled. The log determines whether the command or its cancellation wins.
     GivenUp,
     Ended,
 }
 
-/// A batch that was sent.
+/// An in-flight batch.
 #[derive(Debug)]
 struct Flight {
     batch: Batch,
-    /// It is to be sent again.
+    /// Whether the batch must be resent.
     due: bool,
-    /// It has commands that have been given up since it was packed.
+    /// Whether a command was cancelled after the batch was built.
     outdated: bool,
 }
 
-/// What is to go to the leader.
+/// The requests to send to the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Outgoing {
-    /// A session is to be opened.
+    /// Whether to request a session.
     pub(crate) open: bool,
-    /// Commands, in order.
+    /// The batches, in order.
     pub(crate) batches: Vec<Batch>,
 }
 
 impl Client {
-    /// The calls of this run; what is sent brings something within `forward_timeout`, or is sent again.
+    /// Creates the client of this run. Requests that make no progress within `forward_timeout` are
+    /// resent.
     pub(crate) const fn new(owner: Owner, forward_timeout: Duration) -> Self {
         Self {
             owner,
@@ -153,27 +155,30 @@ impl Client {
         }
     }
 
-    /// Which run it is.
+    /// Returns the run that owns the session.
     pub(crate) const fn owner(&self) -> Owner {
         self.owner
     }
 
-    /// Has its session opened for `owner`, which is another name for this run.
+    /// Sets the owner for which a session is opened, which is an alias of this run.
     pub(crate) const fn be_called(&mut self, owner: Owner) {
         self.owner = owner;
     }
 
-    /// Goes on as `owner`: the sessions of the generation that it belonged to mean nothing in the next. What became of
-    /// commands that were sent is not known; those that were not are sent there.
+    /// Continues as `owner` in a new generation, in which the old session is invalid. Sent commands
+    /// end as unknown, and queued commands are sent to the new generation.
     pub(crate) fn begin_anew(&mut self, owner: Owner) {
         self.lose_session();
         self.owner = owner;
     }
 
-    /// Takes a command, to be applied exactly once. Its outcome comes from [`poll_ended`](Self::poll_ended).
+    /// Submits a command to be applied exactly once. [`poll_ended`](Self::poll_ended) returns its
+    /// outcome.
     ///
     /// # Errors
-    /// Where it is too long, too much waits, or all has stopped. The call has then ended.
+    ///
+    /// Fails if the command is too large, too many commands are pending, or the client has stopped.
+    /// The call has no further outcome in that case.
     pub(crate) fn execute(&mut self, call: CallId, command: &[u8]) -> Result<(), Rejection> {
         if self.stopped {
             return Err(Rejection::Stopped);
@@ -189,11 +194,13 @@ impl Client {
         self.execute_many(call, commands.take())
     }
 
-    /// Takes commands that are not too long, each to be applied exactly once; their calls are numbered from `first`
-    /// on. Their outcomes come from [`poll_ended`](Self::poll_ended).
+    /// Submits commands to be applied exactly once, with call ids starting at `first`. The caller
+    /// must have checked their sizes. [`poll_ended`](Self::poll_ended) returns their outcomes.
     ///
     /// # Errors
-    /// Where too much waits, or all has stopped. The calls have then ended.
+    ///
+    /// Fails if too many commands are pending or the client has stopped. The calls have no further
+    /// outcome in that case.
     pub(crate) fn execute_many(
         &mut self,
         first: CallId,
@@ -216,7 +223,8 @@ impl Client {
         Ok(())
     }
 
-    /// The caller waits no longer. A command that was never sent ends at once; of another the log decides.
+    /// Cancels a call. An unsent command ends immediately. The log determines the outcome of a sent
+    /// command.
     pub(crate) fn give_up(&mut self, call: CallId) {
         if let Some(at) = self.queued_at(call) {
             self.give_up_queued(at, call);
@@ -241,8 +249,8 @@ impl Client {
         }
     }
 
-    /// What is to go to `leader`, which leads in `term`, now. To be asked at the end of each turn, with the
-    /// leader that is known and can be reached.
+    /// Returns the requests to send to `leader`, which leads `term`. Must be called at the end of
+    /// each turn with the known reachable leader.
     pub(crate) fn outgoing(
         &mut self,
         now: Instant,
@@ -252,7 +260,8 @@ impl Client {
         let target = leader.map(|leader| (leader, term));
         let is_due = self.deadline.is_some_and(|deadline| deadline <= now);
         if target != self.target || is_due {
-            // Another leader knows nothing of what was sent; what brought nothing may be lost.
+            // A new leader has not received the requests, and requests that timed out may have been
+            // lost.
             self.target = target;
             self.refused = false;
             self.deadline = None;
@@ -275,24 +284,25 @@ impl Client {
         outgoing
     }
 
-    /// The leader takes no commands now: what is due waits once more as long.
+    /// Postpones an expired retry by another timeout, because the leader is not accepting commands.
     pub(crate) fn put_off(&mut self, now: Instant) {
         if self.deadline.is_some_and(|deadline| deadline <= now) {
             self.deadline = Some(now + self.forward_timeout);
         }
     }
 
-    /// When [`outgoing`](Self::outgoing) is to be asked although nothing has happened.
+    /// Returns when [`outgoing`](Self::outgoing) must be called if there is no other input.
     pub(crate) const fn poll_timeout(&self) -> Option<Instant> {
         self.deadline
     }
 
-    /// The calls that have ended, one by one.
+    /// Returns the next outcome, with the id of its first call.
     pub(crate) fn poll_ended(&mut self) -> Option<(CallId, Outcome)> {
         self.ended.pop_front()
     }
 
-    /// `member` takes no commands. They wait until there is another leader, or are sent again in a while.
+    /// Handles a rejection by `member`. The commands are retried after a leader change or a
+    /// timeout.
     pub(crate) fn not_leader(&mut self, now: Instant, member: Member) {
         if self.target.is_some_and(|(leader, _)| leader == member) {
             self.refused = true;
@@ -300,7 +310,7 @@ impl Client {
         }
     }
 
-    /// Takes note of what the replica reports, in its order.
+    /// Handles a report from the replica. Reports must be passed in order.
     pub(crate) fn applied(&mut self, now: Instant, generation: Generation, applied: Applied) {
         match applied {
             Applied::Opened(session) => self.opened(session, Sequence::ZERO),
@@ -330,8 +340,8 @@ impl Client {
         }
     }
 
-    /// The replica has moved over entries that it did not apply one by one: what became of the commands in
-    /// them is in its sessions.
+    /// Handles the installation of a snapshot, whose sessions have the outcomes of the skipped
+    /// commands.
     pub(crate) fn restored(&mut self, now: Instant, generation: Generation, sessions: &Sessions) {
         if let Some(id) = self.session {
             match sessions.get(id) {
@@ -352,7 +362,7 @@ impl Client {
         }
     }
 
-    /// Ends all calls: nothing is sent any more.
+    /// Ends all calls and stops sending.
     pub(crate) fn stop(&mut self) {
         self.lose_session();
         self.stopped = true;
@@ -376,8 +386,8 @@ impl Client {
         self.holes = 0;
     }
 
-    /// Goes on as `owner`: the generation was discarded for `into`. All that waits ends with it, also what was
-    /// never sent: it was asked of a state that is no more.
+    /// Continues as `owner` after the generation was discarded in favor of `into`. All pending
+    /// calls end, including unsent ones, because they were submitted against the discarded state.
     pub(crate) fn discard(&mut self, owner: Owner, generation: Generation, into: Generation) {
         let outcome = Outcome::Discarded { generation, into };
         for sent in std::mem::take(&mut self.sent) {
@@ -390,7 +400,7 @@ impl Client {
         self.owner = owner;
     }
 
-    /// There is a session in which the commands up to `last` have ended.
+    /// Adopts a session in which the commands up to `last` have completed.
     fn opened(&mut self, session: SessionId, last: Sequence) {
         if self.session == Some(session) {
             return;
@@ -400,8 +410,8 @@ impl Client {
         self.front = last.next();
     }
 
-    /// The session has ended: whether its open commands were applied is not known, and they are never tried
-    /// under another.
+    /// Handles the end of the session. Its pending commands may or may not have been applied, so
+    /// they are never retried in another session.
     fn lose_session(&mut self) {
         for sent in std::mem::take(&mut self.sent) {
             if sent.state != SentState::Ended {
@@ -423,7 +433,8 @@ impl Client {
         self.ended.push_back((call, outcome));
     }
 
-    /// Commands of the session have ended, from `first` on. Those that were made together, and were all applied, end together.
+    /// Completes the commands starting at `first`. Applied commands that were submitted together
+    /// share one outcome.
     fn ended_in(
         &mut self,
         session: SessionId,
@@ -437,7 +448,7 @@ impl Client {
                     session,
                     sequence: first,
                 },
-                // What is lost may also be that it was given up.
+                // The evicted result may have been the cancellation.
                 SentState::GivenUp | SentState::Ended => Outcome::Unknown,
             });
             return;
@@ -466,7 +477,7 @@ impl Client {
         }
     }
 
-    /// Ends the call of a command, unless it has ended.
+    /// Completes the call with this sequence number, unless it is already complete.
     fn end_sent(&mut self, sequence: Sequence, outcome: impl FnOnce(SentState) -> Outcome) {
         let sent = sequence
             .0
@@ -479,8 +490,8 @@ impl Client {
         }
     }
 
-    /// How many calls that were made together, and wait, have all been applied: the one of command `sequence`, of
-    /// which `place` in `outputs` tells, and those after it.
+    /// Counts the consecutive pending calls that were submitted together and applied, starting at
+    /// `sequence`, whose output is at `place` in `outputs`.
     fn applied_together(&self, sequence: Sequence, outputs: &Outputs, place: usize) -> usize {
         let Some(at) = sequence.0.checked_sub(self.front.0) else {
             return 0;
@@ -496,7 +507,7 @@ impl Client {
         applied.count()
     }
 
-    /// Forgets what has ended.
+    /// Removes the completed calls and batches from the front.
     fn advance(&mut self, now: Instant) {
         let before = self.front;
         while let Some(sent) = self.sent.front()
@@ -516,13 +527,13 @@ impl Client {
             self.flights.pop_front();
         }
         if !self.refused {
-            // What is sent does bring something: there is time for the rest.
+            // The session is making progress, so the timeout restarts for the remaining batches.
             let rest = !self.flights.is_empty();
             self.deadline = rest.then_some(now + self.forward_timeout);
         }
     }
 
-    /// All that is sent and not decided on is to be sent again.
+    /// Marks all in-flight batches for resending.
     fn resend(&mut self) {
         for flight in &mut self.flights {
             flight.due = true;
@@ -548,7 +559,7 @@ impl Client {
         self.due = 0;
     }
 
-    /// Packs what is queued, as far as the window allows.
+    /// Builds batches from the queued commands, as long as the window allows.
     fn pack(&mut self, session: SessionId, batches: &mut Vec<Batch>) {
         let mut parts = Vec::new();
         while self.may_pack() {
@@ -605,7 +616,7 @@ impl Client {
         }
     }
 
-    /// Whether there is a batch that may go.
+    /// Returns whether a new batch may be sent.
     fn may_pack(&self) -> bool {
         let is_full =
             self.queue_count >= BATCH_COUNT_MAX as usize || self.queue_bytes >= BATCH_BYTES_MAX;
@@ -613,7 +624,8 @@ impl Client {
         !self.queue.is_empty() && self.flight_bytes < WINDOW_BYTES && may_go
     }
 
-    /// Which of the queue holds `call`. Found at once among calls in ascending order, as callers number them as a rule.
+    /// Returns the index of the queue element that contains `call`. Uses binary search first,
+    /// because call ids are usually ascending.
     fn queued_at(&self, call: CallId) -> Option<usize> {
         let holds = |queued: &Queued| {
             !queued.commands.is_empty() && (queued.first.0..=queued.last()).contains(&call.0)
@@ -625,7 +637,7 @@ impl Client {
             .or_else(|| self.queue.iter().position(holds))
     }
 
-    /// Ends a call of those at `at` in the queue. What was made together with it is split there.
+    /// Cancels `call`, splitting the queue element at `at` around it.
     fn give_up_queued(&mut self, at: usize, call: CallId) {
         let queued = &mut self.queue[at];
         let place = (call.0 - queued.first.0) as u32;
@@ -651,7 +663,7 @@ impl Client {
         self.drop_holes();
     }
 
-    /// Keeps calls that were given up from outnumbering the others in the queue.
+    /// Compacts the queue if more than half of its elements are cancelled.
     fn drop_holes(&mut self) {
         if 2 * self.holes > self.queue.len() {
             self.queue.retain(|queued| !queued.commands.is_empty());
@@ -660,7 +672,8 @@ impl Client {
     }
 }
 
-/// Which of `sent` is `call`. Found at once among calls in ascending order, as callers number them as a rule.
+/// Returns the index of `call` in `sent`. Uses binary search first, because call ids are usually
+/// ascending.
 fn place_of(sent: &VecDeque<Sent>, call: CallId) -> Option<usize> {
     let guess = sent.partition_point(|other| other.call < call);
     if sent.get(guess).is_some_and(|other| other.call == call) {
@@ -670,8 +683,8 @@ fn place_of(sent: &VecDeque<Sent>, call: CallId) -> Option<usize> {
 }
 
 impl Flight {
-    /// Leaves out the commands that were given up, but not their places. `sent` begins with the command
-    /// `front`.
+    /// Replaces cancelled commands with placeholders. `front` is the sequence number of the first
+    /// call in `sent`.
     fn leave_out(&mut self, front: Sequence, sent: &VecDeque<Sent>) {
         let mut commands = CommandsBuilder::with_label(self.batch.commands.label());
         let numbers = self.batch.first.0..;
@@ -711,7 +724,7 @@ mod tests {
     fn generation() -> Generation {
         let creation = creation();
         let Payload::Genesis(genesis) = &creation.payload else {
-            unreachable!("it is a creation")
+            unreachable!("the entry is a genesis entry")
         };
         genesis.generation()
     }
@@ -724,7 +737,7 @@ mod tests {
         Some(owner(8).member)
     }
 
-    /// A client with a session, and a leader that it has sent to.
+    /// Returns a client that has a leader and an open session.
     fn with_session() -> Client {
         let mut client = client();
         assert!(client.outgoing(at(0), leader(), Term(1)).open);
@@ -753,7 +766,7 @@ mod tests {
         outgoing.batches
     }
 
-    /// First and last number of each batch.
+    /// Returns the first and last sequence number of each batch.
     fn numbers(batches: &[Batch]) -> Vec<(u64, u64)> {
         let number = |batch: &Batch| (batch.first.0, batch.last().0);
         batches.iter().map(number).collect()
@@ -793,20 +806,20 @@ mod tests {
         assert!(client.outgoing(at(10), leader(), Term(1)).open);
         assert!(
             !client.outgoing(at(20), leader(), Term(1)).open,
-            "asked already"
+            "already requested"
         );
         assert_eq!(client.poll_timeout(), Some(at(2_010)));
         assert!(
             client.outgoing(at(2_010), leader(), Term(1)).open,
-            "again in time"
+            "retried after the timeout"
         );
         assert!(
             client.outgoing(at(2_020), leader(), Term(2)).open,
-            "of another leader"
+            "retried in a new term"
         );
         client.applied(at(2_030), generation(), Applied::Opened(SESSION));
         assert!(!client.outgoing(at(9_000), leader(), Term(3)).open);
-        assert_eq!(client.poll_timeout(), None, "nothing is awaited");
+        assert_eq!(client.poll_timeout(), None, "no request is pending");
     }
 
     #[test]
@@ -846,7 +859,7 @@ mod tests {
         assert_eq!(
             full,
             [(next + 4, next + 2 + many)],
-            "one that is full goes at once"
+            "a full batch is sent immediately"
         );
         assert_eq!(client.queue_count, 1);
         applied(&mut client, 20, 2..=next + 3);
@@ -866,7 +879,7 @@ mod tests {
         assert_eq!(numbers(&turn(&mut client, 2_000)), [(1, 1), (2, 2)]);
         assert_eq!(client.poll_timeout(), Some(at(4_000)));
         applied(&mut client, 3_000, 1..=1);
-        assert_eq!(client.poll_timeout(), Some(at(5_000)), "something came");
+        assert_eq!(client.poll_timeout(), Some(at(5_000)), "progress restarts the timeout");
         assert_eq!(numbers(&turn(&mut client, 5_000)), [(2, 2)]);
         applied(&mut client, 5_001, 2..=2);
         assert_eq!(client.poll_timeout(), None);
@@ -906,11 +919,11 @@ mod tests {
         };
         applied(&mut client, 10, 1..=1);
         assert_eq!(gap(&mut client, 2), [(2, 2), (3, 3), (4, 4)]);
-        assert_eq!(gap(&mut client, 2), [], "the last one of the same loss");
+        assert_eq!(gap(&mut client, 2), [], "another report of the same gap");
         applied(&mut client, 10, 2..=2);
-        assert_eq!(gap(&mut client, 3), [(3, 3), (4, 4)], "another loss");
+        assert_eq!(gap(&mut client, 3), [(3, 3), (4, 4)], "a new gap");
         assert_eq!(numbers(&turn(&mut client, 2_010)), [(3, 3), (4, 4)]);
-        assert_eq!(gap(&mut client, 3), [], "on its way again");
+        assert_eq!(gap(&mut client, 3), [], "already resent");
     }
 
     #[test]
@@ -923,7 +936,7 @@ mod tests {
         assert_eq!(
             numbers(&turn(&mut client, 10)),
             [(2, 2)],
-            "of another it says nothing"
+            "a rejection by another member is ignored"
         );
         client.not_leader(at(20), owner(8).member);
         execute(&mut client, 2..3);
@@ -936,7 +949,7 @@ mod tests {
         assert_eq!(numbers(&other.batches), all);
     }
 
-    /// What is reported of commands that were applied together, from `first` on.
+    /// Reports that the commands starting at `first` were applied together.
     fn applied_together(client: &mut Client, first: u64, outputs: &[Option<&[u8]>]) {
         let run = Applied::Ended {
             session: SESSION,
@@ -957,7 +970,7 @@ mod tests {
         let mut outputs: Vec<Option<&[u8]>> = outputs.iter().map(|it| Some(&it[..])).collect();
         outputs[5] = None;
         applied_together(&mut client, 1, &outputs[..2]);
-        // They were sent twice, and are reported twice.
+        // The commands were sent twice, so they are reported twice.
         applied(&mut client, 30, 1..=2);
         applied_together(&mut client, 3, &outputs[2..]);
         let shapes = std::iter::from_fn(|| client.poll_ended()).map(|ended| match ended {
@@ -1040,7 +1053,7 @@ mod tests {
         assert_eq!(
             numbers(&batches),
             [(1, 2)],
-            "the batch that it is in, and no other"
+            "only the affected batch is resent"
         );
         assert_eq!(batches[0].commands.iter().collect::<Vec<_>>(), [None, None]);
         assert_eq!(turn(&mut client, 20), []);
@@ -1080,7 +1093,7 @@ mod tests {
         assert_eq!(
             ended(&mut client),
             [],
-            "what the former session brings is not of this one"
+            "reports of the old session are ignored"
         );
     }
 
@@ -1091,13 +1104,13 @@ mod tests {
         assert!(client.outgoing(at(0), leader(), Term(1)).open);
         client.restored(at(0), generation(), &sessions);
         execute(&mut client, 0..3);
-        assert_eq!(turn(&mut client, 0), [], "it has none yet");
+        assert_eq!(turn(&mut client, 0), [], "no session is open yet");
         sessions.open(SESSION, owner(1), 9);
         client.restored(at(10), generation(), &sessions);
         assert_eq!(
             numbers(&turn(&mut client, 10)),
             [(1, 3)],
-            "it was opened in between"
+            "the snapshot contains the session"
         );
         client.give_up(CallId(1));
         let session = sessions.get_mut(SESSION).unwrap();
@@ -1184,9 +1197,9 @@ mod tests {
         assert_eq!(
             taken,
             WAITING_BYTES_MAX / COMMAND_LEN_MAX - 1,
-            "each has its length in front"
+            "each command has a length prefix"
         );
-        assert_eq!(client.flights.len(), 1, "one fills the window");
+        assert_eq!(client.flights.len(), 1, "one command fills the window");
         client.give_up(CallId(taken as u64 - 1));
         client.execute(CallId(200), longest).unwrap();
 
@@ -1205,7 +1218,7 @@ mod tests {
         assert_eq!(
             client.execute(CallId(u64::MAX), &[]),
             busy,
-            "sent ones wait as well"
+            "in-flight commands count as pending"
         );
         applied(&mut client, 10, 1..=1);
         client.execute(CallId(u64::MAX), &[]).unwrap();
@@ -1219,7 +1232,7 @@ mod tests {
             client.give_up(CallId(call));
             assert!(client.queue.len() <= 1);
         }
-        // Not in ascending order either.
+        // Call ids need not be ascending.
         for call in [5, 3, 9, 1] {
             execute(&mut client, call..call + 1);
         }
@@ -1233,14 +1246,14 @@ mod tests {
         assert_eq!(ended(&mut client).len(), 10_003);
     }
 
-    /// What goes to the leader.
+    /// A request to the leader.
     #[derive(Clone, Debug)]
     enum Message {
         Open,
         Batch(Batch),
     }
 
-    /// A client, the replica of its node, one of another node, and a leader with a bad way to it.
+    /// A client, its local replica, a remote replica, and a leader behind a faulty link.
     struct World {
         now: Instant,
         client: Client,
@@ -1250,7 +1263,7 @@ mod tests {
         leader: Option<Member>,
         term: Term,
         way: Vec<Message>,
-        /// All entries; the leader's tail may still be cut off.
+        /// All entries. The uncommitted tail may still be truncated.
         log: Vec<Entry>,
         committed: usize,
         calls: u64,
@@ -1267,11 +1280,11 @@ mod tests {
         DeliverAny(prop::sample::Index),
         Duplicate(prop::sample::Index),
         Lose(prop::sample::Index),
-        /// So much of the leader's tail is lost, and whether the next leader is known.
+        /// A leader change, with the truncation point and whether the next leader is known.
         Depose(prop::sample::Index, bool),
         Refuse,
         Commit(usize),
-        /// The node is behind, and moves on by a snapshot.
+        /// The lagging node installs a snapshot.
         Restore,
         OtherOpens(u8),
         WaitForTimeout,
@@ -1423,7 +1436,7 @@ mod tests {
             self.committed = through;
         }
 
-        /// All goes well from here on, until nothing waits any more.
+        /// Runs without faults until all calls have completed.
         fn settle(&mut self) {
             self.leader = self.leader.or(leader());
             for _ in 0..8 {
@@ -1438,7 +1451,8 @@ mod tests {
             panic!("{} of {} calls ended", self.ended.len(), self.calls);
         }
 
-        /// Each call ended as it says, and took place at most once, in order.
+        /// Checks that each outcome is accurate, and that commands were applied in order and at
+        /// most once.
         fn check(&self) {
             assert_eq!(self.near.state(), self.far.state());
             assert_eq!(self.near.sessions(), self.far.sessions());

@@ -1,14 +1,15 @@
-//! The replicated state: each command of a client is applied exactly once.
+//! The replicated state, which applies each client command exactly once.
 //!
-//! | what | where |
+//! | Module | Contents |
 //! | --- | --- |
-//! | the state machine, and its snapshots | `apply` |
-//! | which commands were applied, by the session they came in | `sessions` |
-//! | the commands of this node, until they have ended | `calls` |
-//! | whether the generation goes on, by its log | `standing` |
-//! | a backup that is put back, until all of it has come | `restoring` |
+//! | `apply` | The state machine and its snapshots. |
+//! | `sessions` | The session table, which deduplicates commands. |
+//! | `calls` | This node's pending commands. |
+//! | `standing` | The generation's phase and conflict state. |
+//! | `restoring` | The parts of a backup that is being restored. |
 //!
-//! It applies what [`raft`](super::raft) has committed, and knows nothing of [`group`](super::group).
+//! This module applies the entries that [`raft`](super::raft) has committed, and does not depend on
+//! [`group`](super::group).
 
 mod apply;
 mod calls;

@@ -1,4 +1,5 @@
-//! A backup on its way into the state. It is part of the replicated state: every member has the same parts of it.
+//! A backup that is being restored. Its parts are replicated state, so they are equal on all
+//! members.
 
 use bytes::Bytes;
 use smalti_base::wire;
@@ -8,10 +9,10 @@ use crate::{
     StateMachine,
 };
 
-/// The parts that have come. A clone costs little, whatever their number.
+/// The received parts of a backup. Cloning is cheap regardless of their number.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Restoring {
-    /// The session in which they come.
+    /// The session that sends the parts.
     pub(super) session: SessionId,
     parts: im::Vector<Bytes>,
     len: u64,
@@ -36,7 +37,7 @@ impl Restoring {
             let outcome = self.step(state, context, session, step, on_replace);
             outputs
                 .push_with(|buffer| wire::encode_into(&outcome, buffer))
-                .expect("words can always be encoded");
+                .expect("an outcome can always be encoded");
         }
         outputs.finish(context.index)
     }
@@ -51,7 +52,7 @@ impl Restoring {
     ) -> RestoreOutcome {
         match wire::decode(step) {
             Ok(RestoreStep::Part { after, bytes }) => self.take(session, after, bytes),
-            // Without all that came before, members could come to another state than was sent.
+            // Without all earlier parts, the restored state could differ from the backup.
             _ if self.session != session => RestoreOutcome::Interrupted,
             Ok(RestoreStep::Put { digest }) => {
                 let Self { parts, len, .. } = std::mem::take(self);
@@ -88,7 +89,8 @@ impl Restoring {
         RestoreOutcome::Done
     }
 
-    /// Adds the parts to a snapshot. Nothing where there are none: versions that know of no backups read it then.
+    /// Appends the parts to a snapshot. Appends nothing if there are none, so that versions without
+    /// backup support can read the snapshot.
     pub(super) fn append_to(&self, snapshot: &mut Vec<u8>) {
         if !self.parts.is_empty() {
             let parts: Vec<&Bytes> = self.parts.iter().collect();
@@ -97,10 +99,11 @@ impl Restoring {
         }
     }
 
-    /// The parts that a snapshot has.
+    /// Decodes the parts from a snapshot.
     ///
     /// # Errors
-    /// Where the bytes are none.
+    ///
+    /// Fails if the bytes are malformed.
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, wire::DecodeError> {
         if bytes.is_empty() {
             return Ok(Self::default());
@@ -124,7 +127,7 @@ mod tests {
         Sequence,
     };
 
-    /// A member by itself, and the batches of its session.
+    /// A single member with one session.
     struct Member {
         replica: Replica<List>,
         log: Vec<Entry>,
@@ -171,7 +174,7 @@ mod tests {
             self.batch(commands.take());
         }
 
-        /// Applies a step, and gives its result.
+        /// Applies a step and returns its result.
         fn step(&mut self, step: &RestoreStep) -> RestoreOutcome {
             self.batch(step.command());
             let session = self.replica.sessions().get(SessionId(Index(2)));
@@ -187,7 +190,8 @@ mod tests {
         }
     }
 
-    /// Puts back the state of another time, through a member that begins with a snapshot in the middle.
+    /// Restores an earlier state, and checks a member that starts from a snapshot in the middle of
+    /// the restore.
     fn all_put_the_same_back(config: Config) {
         let mut member = Member::new(config);
         member.command(b"kept");
@@ -235,7 +239,7 @@ mod tests {
         assert_eq!(member.step(&put), RestoreOutcome::Interrupted);
         assert_eq!(member.part(0, &bytes.slice(1..)), RestoreOutcome::Done);
         assert_eq!(member.step(&put), RestoreOutcome::Interrupted);
-        // All of it is there, and it is no state.
+        // The backup is complete, but is not a valid state.
         assert_eq!(member.part(0, &bytes), RestoreOutcome::Done);
         assert!(matches!(member.step(&put), RestoreOutcome::Refused(_)));
         assert_eq!(*member.replica.state(), state);

@@ -1,7 +1,7 @@
-//! The sessions of a group: which command of whom has been applied, and what came of it.
+//! The session table, which records the applied commands of each client and their outputs.
 //!
-//! A retried command is recognised by its place in its session (Ongaro 2014, section 6.3). The table is a
-//! function of the log alone: every member holds the same one, and none forgets by its own clock.
+//! A retried command is recognized by its sequence number (Ongaro 2014, section 6.3). The table
+//! depends only on the log, so it is equal on all members and no session expires by a local clock.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,28 +13,31 @@ use smalti_base::wire::Values;
 
 use crate::{Index, Outputs, Owner, SEQUENCE_MAX, Sequence, SessionId};
 
-/// Counted for each output beside its bytes, so that empty ones are bounded as well.
+/// The size that is charged for each output in addition to its bytes, which also bounds empty
+/// outputs.
 const OUTPUT_OVERHEAD: u64 = 32;
 
-/// While the outputs of all sessions have more bytes than this, each session that goes on keeps its share of so
-/// many bytes at most. Together they keep a few times as much at the worst, where many are filled one after the
-/// other and then not used.
+/// The total output size above which each active session is limited to an equal share of it.
+///
+/// In the worst case, the table retains a few times this size, if many sessions fill up in turn and
+/// then become idle.
 const OUTPUTS_BYTES_MAX: u64 = 64 << 20;
 
-/// The sessions. A clone costs nothing, whatever their number.
+/// The session table. Cloning takes constant time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Sessions {
     all: im::OrdMap<SessionId, Arc<Session>>,
-    /// The bytes of the outputs of all of them.
+    /// The total size of all retained outputs.
     outputs_bytes: u64,
 }
 
 impl Sessions {
-    /// Opens a session for `owner` under `id`, the index of the entry that asks for it, and gives its id;
-    /// the one that this run of the owner has already, if there is one.
+    /// Opens a session for `owner` with `id`, the index of the requesting entry. Returns the
+    /// session id, which is the existing one if this run already has a session.
     ///
-    /// Sessions of other runs of the peer end: nobody waits for them any more. `None` where the entry comes
-    /// from a run that a later one has followed. Above `sessions_max` the session unused for longest ends.
+    /// The sessions of the peer's other runs end, because no caller waits for them. Returns `None`
+    /// if a later run of the member already has a session. If the table exceeds `sessions_max`, the
+    /// least recently used sessions are evicted.
     pub(crate) fn open(
         &mut self,
         id: SessionId,
@@ -73,7 +76,8 @@ impl Sessions {
         Some(id)
     }
 
-    /// The number that a run of `owner` must have to be given a session, where a later one than it has one.
+    /// Returns the boot number that `owner` needs to get a session, if a run with a higher number
+    /// has one.
     pub(crate) fn boot_after(&self, owner: Owner) -> Option<u64> {
         let of_member = self.all.values().map(|session| session.owner);
         let of_member = of_member.filter(|owned| owned.member == owner.member);
@@ -81,7 +85,6 @@ impl Sessions {
         (latest > owner.run.boot).then(|| latest.saturating_add(1))
     }
 
-    /// Puts a session in the table.
     pub(crate) fn insert(&mut self, id: SessionId, session: Session) {
         self.outputs_bytes += session.outputs_bytes;
         self.all.insert(id, Arc::new(session));
@@ -93,18 +96,18 @@ impl Sessions {
         }
     }
 
-    /// The session, if it has not ended.
+    /// Returns the session, unless it has ended.
     pub(crate) fn get(&self, id: SessionId) -> Option<&Session> {
         self.all.get(&id).map(|session| &**session)
     }
 
-    /// The session, to be changed. The first change after a clone of the table copies the session. Where its
-    /// outputs change, [`account`](Self::account) is told.
+    /// Returns the session for modification, copying it if a clone of the table shares it. The
+    /// caller must report changes of the output size to [`account`](Self::account).
     pub(crate) fn get_mut(&mut self, id: SessionId) -> Option<&mut Session> {
         self.all.get_mut(&id).map(Arc::make_mut)
     }
 
-    /// The bytes of outputs that a session which goes on may keep now; `bytes_max` at most.
+    /// Returns the current output limit of an active session, which is at most `bytes_max`.
     pub(crate) fn bytes_for_one(&self, bytes_max: u32) -> u64 {
         let bytes_max = u64::from(bytes_max);
         if self.outputs_bytes <= OUTPUTS_BYTES_MAX {
@@ -113,12 +116,12 @@ impl Sessions {
         bytes_max.min(OUTPUTS_BYTES_MAX / self.all.len().max(1) as u64)
     }
 
-    /// The outputs of a session had so many bytes, and have so many now.
+    /// Records a change of one session's output size.
     pub(crate) const fn account(&mut self, before: u64, after: u64) {
         self.outputs_bytes = self.outputs_bytes - before + after;
     }
 
-    /// The session of this run of a member.
+    /// Returns the session of `owner`.
     pub(crate) fn of(&self, owner: Owner) -> Option<(SessionId, &Session)> {
         self.all
             .iter()
@@ -126,13 +129,13 @@ impl Sessions {
             .map(|(id, session)| (*id, &**session))
     }
 
-    /// How many there are.
+    /// Returns the number of sessions.
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
         self.all.len()
     }
 
-    /// The table as bytes: equal tables give equal bytes.
+    /// Encodes the table canonically, so that equal tables produce equal bytes.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let sessions = self.all.iter();
         let sessions: Vec<(SessionId, Encoded)> = sessions
@@ -141,10 +144,11 @@ impl Sessions {
         wire::encode(&sessions).expect("numbers and byte strings can always be encoded")
     }
 
-    /// The table that comes next, as it was after entry `through`.
+    /// Decodes the next value as the table after entry `through`.
     ///
     /// # Errors
-    /// What is wrong with it.
+    ///
+    /// Fails if the table is malformed or inconsistent.
     pub(crate) fn read(values: &mut Values<'_>, through: Index) -> Result<Self, SessionsError> {
         let sessions: Vec<(SessionId, Encoded)> = values.next()?;
         let mut table = Self::default();
@@ -161,54 +165,54 @@ impl Sessions {
     }
 }
 
-/// Bytes that are no table of sessions.
+/// The error for an invalid encoded session table.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SessionsError {
-    /// They are none at all.
+    /// The bytes cannot be decoded.
     #[error(transparent)]
     Malformed(#[from] wire::DecodeError),
-    /// A session does not lie above the one before it.
+    /// The session ids are not strictly ascending.
     #[error("session {0} is out of order")]
     Unordered(Index),
-    /// A session cannot have come about.
+    /// No log could have produced this session.
     #[error("session {id} {how}")]
     Impossible {
-        /// The session.
+        /// The session id.
         id: Index,
-        /// What is wrong with it.
+        /// A description of the inconsistency.
         how: &'static str,
     },
 }
 
-/// What is known of one run of a member.
+/// The session of one run of a member.
 #[derive(Clone, Debug)]
 pub(crate) struct Session {
     owner: Owner,
-    /// The last command that was applied or given up.
+    /// The last command that was applied or cancelled.
     last: Sequence,
-    /// The entry of its last batch, or the one that opened it.
+    /// The index of the session's last batch, or of the entry that opened it.
     used: Index,
-    /// What came of the latest commands, the last one at the end.
+    /// The outputs of the latest commands, in order.
     outputs: VecDeque<Kept>,
     outputs_bytes: u64,
 }
 
-/// What came of commands that were applied together; of one at least.
+/// The outputs of one or more commands that were applied together.
 #[derive(Clone, Debug)]
 struct Kept {
-    /// The first of them.
+    /// The sequence number of the first command.
     first: Sequence,
     outputs: Outputs,
 }
 
 impl Kept {
-    /// What they count for.
+    /// Returns the size that counts towards the limit.
     fn size(&self) -> u64 {
         self.outputs.len() as u64 * OUTPUT_OVERHEAD + self.outputs.len_bytes() as u64
     }
 }
 
-/// A session as it is encoded: command by command, however the outputs lie in memory.
+/// The encoding of a session, which is independent of how its outputs are grouped in memory.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Encoded {
     owner: Owner,
@@ -217,12 +221,12 @@ struct Encoded {
     outputs: Vec<Stored>,
 }
 
-/// What came of a command.
+/// The encoded output of one command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Stored {
-    /// The entry it was in.
+    /// The index of the command's entry.
     index: Index,
-    /// `None`: it was given up.
+    /// The output, or `None` if the command was cancelled.
     output: Option<Bytes>,
 }
 
@@ -255,7 +259,7 @@ impl From<Encoded> for Session {
 }
 
 impl Stored {
-    /// Those of one entry, of which there is one at least.
+    /// Combines the outputs of one entry. `all` must not be empty.
     fn together(all: &[Self]) -> Outputs {
         Outputs::of(
             all[0].index,
@@ -266,7 +270,7 @@ impl Stored {
 
 impl PartialEq for Session {
     fn eq(&self, other: &Self) -> bool {
-        // Equal sessions may have come by their outputs in other pieces.
+        // Equal sessions may group their outputs differently.
         let all = |it: &Self| (it.owner, it.last, it.used);
         all(self) == all(other) && self.stored().eq(other.stored())
     }
@@ -275,7 +279,7 @@ impl PartialEq for Session {
 impl Eq for Session {}
 
 impl Session {
-    /// A session that nothing has been applied in.
+    /// Creates a session without commands.
     pub(crate) fn new(owner: Owner, id: SessionId) -> Self {
         Self {
             owner,
@@ -286,22 +290,21 @@ impl Session {
         }
     }
 
-    /// Whose it is.
     pub(crate) const fn owner(&self) -> Owner {
         self.owner
     }
 
-    /// The last command that was applied or given up.
+    /// Returns the last command that was applied or cancelled.
     pub(crate) const fn last(&self) -> Sequence {
         self.last
     }
 
-    /// The bytes of its outputs.
+    /// Returns the size of the retained outputs.
     pub(crate) const fn outputs_bytes(&self) -> u64 {
         self.outputs_bytes
     }
 
-    /// Takes note of a batch in entry `index`: the owner has all outputs up to `acked_through`.
+    /// Records a batch in entry `index`, and drops the outputs up to `acked_through`.
     pub(crate) fn touch(&mut self, index: Index, acked_through: Sequence) {
         self.used = index;
         let first = self
@@ -312,7 +315,8 @@ impl Session {
         self.drop_oldest(after.saturating_sub(first.0));
     }
 
-    /// Takes note of what came of the commands after [`last`](Self::last). Drops the oldest outputs above `bytes_max`.
+    /// Records the outputs of the commands after [`last`](Self::last). Evicts the oldest outputs
+    /// while their size exceeds `bytes_max`.
     pub(crate) fn push(&mut self, outputs: Outputs, bytes_max: u64) {
         if outputs.is_empty() {
             return;
@@ -329,14 +333,14 @@ impl Session {
         }
     }
 
-    /// Goes on as if all commands before `first` had ended.
+    /// Treats all commands before `first` as complete.
     pub(crate) fn skip_to(&mut self, first: Sequence) {
         self.last = first.previous();
         self.outputs.clear();
         self.outputs_bytes = 0;
     }
 
-    /// The output of a command that is not above [`last`](Self::last), by itself; `None` where that is no longer kept.
+    /// Returns the output of one command up to [`last`](Self::last), or `None` if it was evicted.
     pub(crate) fn outputs_of(&self, sequence: Sequence) -> Option<Outputs> {
         let after = self.outputs.partition_point(|kept| kept.first <= sequence);
         let Kept { first, outputs } = self.outputs.get(after.checked_sub(1)?)?;
@@ -344,7 +348,7 @@ impl Session {
         (place < outputs.len()).then(|| outputs.slice(place..place + 1))
     }
 
-    /// What came of each command, in their order.
+    /// Returns the output of each command, in order.
     fn stored(&self) -> impl Iterator<Item = Stored> {
         self.outputs.iter().flat_map(|Kept { outputs, .. }| {
             (0..outputs.len()).map(|place| Stored {
@@ -354,7 +358,7 @@ impl Session {
         })
     }
 
-    /// Forgets what came of the first `count` commands, or of all.
+    /// Evicts up to `count` of the oldest outputs.
     fn drop_oldest(&mut self, mut count: u64) {
         while count > 0
             && let Some(kept) = self.outputs.front_mut()
@@ -373,11 +377,11 @@ impl Session {
 }
 
 impl Encoded {
-    /// Whether a session opened by entry `id` may look like this after entry `through`.
+    /// Checks that a session opened by entry `id` could have this state after entry `through`.
     fn check(&self, id: SessionId, through: Index) -> Result<(), SessionsError> {
         let impossible = |how| Err(SessionsError::Impossible { id: id.0, how });
         if self.last > SEQUENCE_MAX {
-            return impossible("has more commands than can ever be sent");
+            return impossible("exceeds the maximum sequence number");
         }
         if self.outputs.len() as u64 > self.last.0 {
             return impossible("has more outputs than commands");
@@ -406,7 +410,7 @@ mod tests {
 
     const ID: SessionId = SessionId(Index(3));
 
-    /// The table that `bytes` are.
+    /// Decodes a table from `bytes`.
     fn read(bytes: &[u8], through: Index) -> Result<Sessions, SessionsError> {
         let mut values = Values::new(bytes);
         let sessions = Sessions::read(&mut values, through)?;
@@ -450,13 +454,13 @@ mod tests {
         assert_eq!(
             sessions.open(id(5), owner(1, 1, 2), 9),
             Some(id(5)),
-            "started again"
+            "restarted"
         );
         assert_eq!(ids(&sessions), [3, 5]);
         assert_eq!(
             sessions.open(id(6), owner(1, 1, 1), 9),
             None,
-            "late, of a run that is over"
+            "a delayed request from an earlier run"
         );
         assert_eq!(ids(&sessions), [3, 5]);
         assert_eq!(
@@ -527,14 +531,14 @@ mod tests {
         assert_eq!(sessions.get(id(101)).unwrap().outputs_of(Sequence(1)), None);
         let share = sessions.bytes_for_one(2 << 20);
         assert_eq!(share, OUTPUTS_BYTES_MAX / 100);
-        // What is dropped makes room again.
+        // Acknowledged outputs free up capacity.
         for index in 2..52 {
             run(&mut sessions, id(index), &[Step::Ack(1)], 0);
         }
         assert_eq!(sessions.bytes_for_one(2 << 20), 2 << 20);
     }
 
-    /// What an entry does to a session.
+    /// The effect of an entry on a session.
     #[derive(Clone, Debug)]
     enum Step {
         Push(Vec<Option<Vec<u8>>>),
@@ -572,7 +576,7 @@ mod tests {
         assert_eq!(sessions.get(id).unwrap().used, Index(index));
     }
 
-    /// A table with a session for each list of steps.
+    /// Returns a table with one session for each list of steps.
     fn table(all: &[Vec<Step>], bytes_max: u64) -> Sessions {
         let mut sessions = Sessions::default();
         for (peer, steps) in all.iter().enumerate() {
@@ -592,7 +596,7 @@ mod tests {
             sessions.open(ID, owner(1, 1, 0), 9);
             run(&mut sessions, ID, &steps, bytes_max);
             let session = sessions.get(ID).unwrap();
-            // What was pushed, and up to where it was dropped.
+            // The model consists of all pushed outputs and the number of evicted ones.
             let mut pushed: Vec<(u64, Option<Vec<u8>>)> = Vec::new();
             let mut dropped = 0;
             for (step, index) in steps.iter().zip(4..) {
@@ -629,7 +633,7 @@ mod tests {
             let mut decoded = read(&bytes, THROUGH).unwrap();
             prop_assert_eq!(&decoded, &sessions);
             prop_assert_eq!(decoded.encode(), bytes.clone());
-            // The one that was decoded goes on like the one that never was.
+            // The decoded table behaves like the original.
             for sessions in [&mut sessions, &mut decoded] {
                 if sessions.get(id(2)).is_some() {
                     run(sessions, id(2), &more, bytes_max);
@@ -713,7 +717,7 @@ mod tests {
                 vec![(id(3), session(0, 2, &[]))],
             ),
             (
-                "twice the same",
+                "duplicate session",
                 vec![(id(3), session(0, 3, &[])), (id(3), session(0, 3, &[]))],
             ),
             (
@@ -726,6 +730,6 @@ mod tests {
         let mut bytes = Sessions::default().encode();
         assert!(read(&bytes, Index(9)).is_ok());
         bytes.push(0);
-        assert!(read(&bytes, Index(9)).is_err(), "more follows");
+        assert!(read(&bytes, Index(9)).is_err(), "trailing bytes");
     }
 }

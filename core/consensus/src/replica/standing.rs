@@ -37,7 +37,7 @@ pub(crate) struct Standing {
 }
 
 impl Standing {
-    /// Returns the standing after the genesis entry.
+    /// Returns the conflict state after the genesis entry.
     pub(crate) fn new(genesis: &Genesis) -> Self {
         Self {
             epoch: genesis.epoch,
@@ -98,7 +98,7 @@ impl Standing {
         self.last_write = position;
     }
 
-    /// Returns the standing of a generation that is recovered from this one.
+    /// Returns the conflict state of a generation that is recovered from this one.
     ///
     /// A seal is lifted, because the members that needed the recovery could not switch. A conflict
     /// remains, because only `resolve` may choose between two sets of durable writes.
@@ -137,12 +137,12 @@ impl Standing {
         self.ancestor(generation).is_some()
     }
 
-    /// Returns whether a standing from another member is within the size limits.
+    /// Returns whether a value from another member is within the size limits.
     pub(crate) const fn is_sound(&self) -> bool {
         self.ancestors.len() <= ANCESTORS_MAX && self.shared_names.is_sound()
     }
 
-    /// Returns the summary of `generation`, to which this standing belongs.
+    /// Returns the summary of `generation`, to which this state belongs.
     pub(crate) const fn summary(&self, generation: Generation) -> Summary {
         Summary {
             generation,

@@ -1,4 +1,4 @@
-//! What the members of one generation have agreed on, as first seen: all that is seen later must agree with it.
+//! The history of one generation. Every later observation must be consistent with the first one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,74 +9,76 @@ use super::merging::Merging;
 use super::record::Effect;
 use super::{Configuration, Entry, Generation, Index, Manifest, Member, Payload, Position, Term};
 
-/// An entry that some member has reported as committed.
+/// An entry that a member has reported as committed.
 #[derive(Clone, Debug)]
 struct Committed {
     entry: Entry,
-    /// The term of whoever was the first to say so: every leader of a later term has the entry.
+    /// The term of the first member that reported the commit. Every leader of a later term must
+    /// have the entry.
     said_in: Term,
 }
 
-/// An entry as it was first seen in a log.
+/// An entry as it was first observed in a log.
 #[derive(Clone, Debug)]
 struct Appended {
     entry: Entry,
-    /// The term of the one before; `None` where nobody that was seen to have it kept that one.
+    /// The term of the previous entry, or `None` if no observed log still retained that entry.
     previous: Option<Term>,
 }
 
-/// Where a generation comes from that goes on from another.
+/// The origin of a recovered generation.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Origin {
     pub(super) parent: Generation,
-    /// Where the log ended that it goes on from.
+    /// The end of the parent's log, from which the generation continues.
     pub(super) at: Position,
 }
 
-/// What the members of one generation have agreed on.
+/// The observed history of one generation: leaders, votes, entries and applied commands.
 #[derive(Debug)]
 pub struct Agreed {
-    /// Which.
+    /// The generation's id.
     pub generation: Generation,
-    /// Whether it has ended for another.
+    /// The seals and reopenings of the generation.
     pub merging: Merging,
-    /// The highest index of which an acknowledgement was seen.
+    /// The highest acknowledged index.
     pub acked: Index,
-    /// What was acknowledged, in the order in which that was seen.
+    /// The acknowledged commands, in the order of observation.
     pub(super) acknowledged: Vec<(Index, Bytes)>,
     pub(super) origin: Option<Origin>,
-    /// It was proved that it could not go on.
+    /// Whether a recovery has proved that the generation can never elect a leader again.
     pub(super) is_over: bool,
-    /// By index; `None` where nobody was seen to have the entry once it was committed.
+    /// The committed entries by index. An element is `None` if no member was observed with the
+    /// entry after its commit.
     committed: Vec<Option<Committed>>,
-    /// The leader of each term, and in which run of its node.
+    /// The leader of each term, and the run of its node in which it was elected.
     leaders: BTreeMap<Term, (Member, u32)>,
-    /// By index, as first seen in a log.
+    /// The first entry that was observed at each index.
     appended: Vec<Option<Appended>>,
-    /// The same of other terms than the one first seen.
+    /// Entries whose term differs from that of the first entry observed at their index.
     appended_else: BTreeMap<(Index, Term), Appended>,
     manifests: BTreeMap<Position, Manifest>,
-    /// The candidate that a member has voted for, and in which run of its node.
+    /// The candidate that each member voted for in each term, and the run of the voter's node.
     votes: BTreeMap<(Term, Member), (Member, u32)>,
-    /// The digest of the state at each index at which a member was seen.
+    /// The state digest at each index at which a member was observed.
     states: BTreeMap<Index, u64>,
-    /// Where each command was applied, and its output.
+    /// The index and the output of each applied command.
     effects: BTreeMap<Bytes, (Index, Bytes)>,
-    /// Where each command was committed first.
+    /// The lowest index at which each command was committed.
     commands: BTreeMap<Bytes, Index>,
     duplicates: u64,
-    /// Committed voters, and where.
+    /// The committed configurations, ordered by index.
     configurations: Vec<(Index, Configuration)>,
     replaced: u64,
     members: BTreeSet<Member>,
 }
 
-/// Members that do not come back.
+/// The peers that leave the group permanently.
 #[derive(Debug, Default)]
 pub(super) struct Gone {
-    /// Peers that were told to leave.
+    /// Peers that were asked to leave.
     pub(super) leaving: BTreeSet<PeerId>,
-    /// Peers that an operator has taken for gone.
+    /// Peers that an operator has removed.
     pub(super) removed: BTreeSet<PeerId>,
 }
 
@@ -107,7 +109,7 @@ impl Agreed {
 
     // ---- Rules ----
 
-    /// A member leads in `term`, in this run of its node.
+    /// Records the leader of `term`, and checks election safety.
     pub(super) fn leads(&mut self, term: Term, leader: Member, run: u32) {
         let (first, when) = *self.leaders.entry(term).or_insert((leader, run));
         assert!(
@@ -117,8 +119,10 @@ impl Agreed {
         );
     }
 
-    /// A member has an entry in its log, after one of term `previous`. Logs that have the same index and term
-    /// have the same there and before: by what is compared at each place, at all below it too.
+    /// Records an entry in a member's log, and checks log matching.
+    ///
+    /// Logs that have an entry with the same index and term must be identical up to that entry.
+    /// Comparing each entry and the term of its predecessor proves this by induction.
     pub(super) fn appends(&mut self, member: Member, entry: &Entry, previous: Option<Term>) {
         self.members.insert(member);
         let place = entry.index.0 as usize - 1;
@@ -139,11 +143,12 @@ impl Agreed {
         first.previous = first.previous.or(previous);
         assert!(
             first.entry == *entry && (previous.is_none() || first.previous == previous),
-            "log matching: {member} has {entry:?} after one of term {previous:?}, others have {first:?}"
+            "log matching: {member} has {entry:?} after term {previous:?}, but others have \
+             {first:?}"
         );
     }
 
-    /// A member has a snapshot: at one position all have the same.
+    /// Checks that all snapshots at the same position are identical.
     pub(super) fn snapshot(&mut self, manifest: &Manifest) {
         let first = self.manifests.entry(manifest.position);
         let first = first.or_insert_with(|| manifest.clone());
@@ -154,8 +159,8 @@ impl Agreed {
         );
     }
 
-    /// A leader of `term` must have all that was committed in terms before; `entry` gives what it has, from
-    /// `first_retained` on.
+    /// Checks that the leader of `term` has every entry that was committed in an earlier term.
+    /// `entry` looks up the leader's log, which starts at `first_retained`.
     pub(super) fn is_complete<'a>(
         &self,
         term: Term,
@@ -177,7 +182,7 @@ impl Agreed {
         }
     }
 
-    /// A member votes for a candidate.
+    /// Records a vote, and checks that the voter has not voted for another candidate in `term`.
     pub(super) fn votes(&mut self, term: Term, voter: Member, candidate: Member, run: u32) {
         let (first, _) = *self.votes.entry((term, voter)).or_insert((candidate, run));
         assert!(
@@ -186,7 +191,8 @@ impl Agreed {
         );
     }
 
-    /// A member whose term is `term` says that `entry` is committed. Gives whether it is the first to say so.
+    /// Records that a member in `term` reports `entry` as committed, and checks state machine
+    /// safety. Returns whether this is the first report of the entry.
     pub(super) fn commit(
         &mut self,
         member: Member,
@@ -201,7 +207,7 @@ impl Agreed {
         if let Some(first) = &self.committed[place] {
             assert!(
                 first.entry == *entry,
-                "state machine safety: {:?} was committed, and {member} says the same of {entry:?}",
+                "state machine safety: {:?} was committed, but {member} commits {entry:?}",
                 first.entry
             );
             return false;
@@ -212,7 +218,7 @@ impl Agreed {
         });
         match &entry.payload {
             Payload::Genesis(genesis) => {
-                assert_eq!(entry.index, Index(1), "a creation is entry 1");
+                assert_eq!(entry.index, Index(1), "the genesis entry must be at index 1");
                 assert_eq!(genesis.generation(), self.generation);
                 let configuration = Configuration {
                     voters: [genesis.creator].into(),
@@ -248,11 +254,11 @@ impl Agreed {
     fn configured(&mut self, index: Index, configuration: &Configuration, gone: &Gone) {
         assert!(
             !configuration.voters.is_empty(),
-            "nobody votes from {index} on"
+            "the configuration at {index} has no voters"
         );
         let at = self.configurations.partition_point(|(at, _)| *at < index);
         let before = at.checked_sub(1).map(|at| &self.configurations[at]);
-        // Where nobody was seen to have an entry in between, that may have been a step as well.
+        // An unobserved entry in between may have been a configuration too.
         if let Some((from, before)) = before
             && self.has_all(*from, index)
         {
@@ -286,16 +292,16 @@ impl Agreed {
             .insert(at, (index, configuration.clone()));
     }
 
-    /// A member has applied all up to `index`, and its state has this digest.
+    /// Checks that all members have the same state digest after applying `index`.
     pub(super) fn applied(&mut self, member: Member, index: Index, digest: u64) {
         let first = *self.states.entry(index).or_insert(digest);
         assert!(
             first == digest,
-            "at {index} {member} has another state than others have had there"
+            "state diverged at {index} on {member}"
         );
     }
 
-    /// A member has applied a command.
+    /// Checks that all members apply a command at the same index and with the same output.
     pub(super) fn effect(&mut self, member: Member, effect: &Effect) {
         self.is_allowed(effect.index);
         let seen = || (effect.index, effect.output.clone());
@@ -303,62 +309,64 @@ impl Agreed {
         let first = first.or_insert_with(seen);
         assert!(
             *first == seen(),
-            "{member} has {effect:?}, and others have applied it as {first:?}"
+            "{member} has {effect:?}, but others have applied it as {first:?}"
         );
     }
 
-    // ---- What was seen ----
+    // ---- Observations ----
 
-    /// The last index known to be committed.
+    /// Returns the highest index that is known to be committed.
     #[must_use]
     pub fn last(&self) -> Index {
         Index(self.committed.len() as u64)
     }
 
-    /// Whether all entries after `from`, up to `to`, were seen to be committed.
+    /// Returns whether all entries after `from`, up to and including `to`, were observed as
+    /// committed.
     pub(super) fn has_all(&self, from: Index, to: Index) -> bool {
         let between = self.committed.get(from.0 as usize..to.0 as usize);
         between.is_some_and(|between| between.iter().all(Option::is_some))
     }
 
-    /// All that were seen to have a log.
+    /// Returns all members that were observed with a log.
     #[must_use]
     pub fn members(&self) -> &BTreeSet<Member> {
         &self.members
     }
 
-    /// The last voters known to be committed.
+    /// Returns the latest configuration that is known to be committed.
     #[must_use]
     pub fn configuration(&self) -> Option<&Configuration> {
         self.configurations.last().map(|(_, voters)| voters)
     }
 
-    /// Voters that were replaced by a later incarnation of their peers.
+    /// Returns the number of voters that were replaced by a later incarnation of the same peer.
     #[must_use]
     pub const fn replaced(&self) -> u64 {
         self.replaced
     }
 
-    /// Whether a member has voted, in an earlier run of its node, for another candidate.
+    /// Returns whether `voter` voted for another candidate in `term` in an earlier run of its node.
     #[must_use]
     pub fn has_voted_before(&self, term: Term, voter: Member, candidate: Member, run: u32) -> bool {
         let vote = self.votes.get(&(term, voter));
         vote.is_some_and(|(first, when)| *first != candidate && *when < run)
     }
 
-    /// Commands that were applied, each with its index and its output.
+    /// Returns the applied commands, each with its index and output.
     #[must_use]
     pub const fn effects(&self) -> &BTreeMap<Bytes, (Index, Bytes)> {
         &self.effects
     }
 
-    /// Commands that were committed again.
+    /// Returns how often a command was committed again at another index.
     #[must_use]
     pub const fn duplicates(&self) -> u64 {
         self.duplicates
     }
 
-    /// Commands that were committed, refused there, and applied further on.
+    /// Returns the number of commands that were rejected at the index of their first commit, and
+    /// applied at a later index.
     #[must_use]
     pub fn resent(&self) -> u64 {
         let later = self.effects.iter().filter(|(command, (index, _))| {

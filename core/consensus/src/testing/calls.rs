@@ -1,4 +1,4 @@
-//! What applications are told of their commands and reads.
+//! Checks the results of commands and reads that applications receive.
 
 use std::collections::BTreeMap;
 
@@ -10,20 +10,20 @@ use super::record::Recorded;
 use super::seen::Seen;
 use super::{Generation, GroupMachine, Index, Outcome, Phase, Seal, Version};
 
-/// What was known of each generation when a read was asked for.
+/// The state of each generation at the time of a read request. The read must not be older.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Floor(BTreeMap<Generation, Known>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Known {
-    /// The highest index of which an acknowledgement was seen.
+    /// The highest acknowledged index.
     acked: Index,
-    /// The seal that it was under.
+    /// The seal that was in effect.
     sealed: Option<Seal>,
 }
 
 impl Ledger {
-    /// A read is asked for now: what it has to show.
+    /// Returns the lower bound for a read that is requested now.
     #[must_use]
     pub(super) fn floor(&self) -> Floor {
         let known = self.generations().map(|agreed| {
@@ -36,17 +36,20 @@ impl Ledger {
         Floor(known.collect())
     }
 
-    /// A member is about to acknowledge a command. In a generation that [is over](Self::is_over) that is late: all that
-    /// goes on from it must have the command, as `is_kept` says.
+    /// Checks a command that a member is about to acknowledge.
+    ///
+    /// If the generation [has ended](Self::is_over), the acknowledgement is late. It is valid only
+    /// if all successors contain the command, which `is_kept` reports.
     pub fn acknowledges(&self, version: &Version, is_kept: impl FnOnce() -> bool) {
         let agreed = self.find(&version.generation);
         assert!(
             !agreed.is_some_and(|agreed| agreed.is_over) || is_kept(),
-            "a command is acknowledged at {version:?}, and the generation was proved to be over"
+            "a command is acknowledged at {version:?} after the generation was proved to have \
+             ended"
         );
     }
 
-    /// A call has ended in the last step of a member.
+    /// Checks and records the outcome of a call that completed in a member's last step.
     pub fn ended(&mut self, seen: &Seen, command: &Bytes, outcome: &Outcome) {
         match outcome {
             Outcome::Applied(version, outputs) => {
@@ -54,7 +57,8 @@ impl Ledger {
                 let seal = seen.stays_sealed;
                 assert!(
                     seal.is_none_or(|seal| seal.generation() != version.generation),
-                    "{command:?} is acknowledged at {version:?}, and the member knows of {seal:?}"
+                    "{command:?} is acknowledged at {version:?} although the member has applied \
+                     {seal:?}"
                 );
                 self.acknowledged(command, version, &output);
             }
@@ -62,13 +66,13 @@ impl Ledger {
                 let mut generations = self.generations();
                 assert!(
                     !generations.any(|agreed| agreed.effects().contains_key(command)),
-                    "{command:?} was applied, and is given up or refused"
+                    "{command:?} was applied, but is reported as cancelled or rejected"
                 );
                 drop(generations);
                 self.never.insert(command.clone());
             }
             Outcome::OutputLost { .. } => {
-                // Where it was applied is not said: at or below what is applied now.
+                // The outcome has no index, but the command is at or below the applied index.
                 if let Some(generation) = seen.generation.filter(|_| !seen.is_new) {
                     let owed = (seen.applied, command.clone());
                     self.agreed(generation).acknowledged.push(owed);
@@ -78,19 +82,22 @@ impl Ledger {
         }
     }
 
-    /// What is acknowledged has been applied, there, and with that output.
+    /// Records an acknowledgement, and checks that the command was applied at `version` with
+    /// `output`.
     pub fn acknowledged(&mut self, command: &Bytes, version: &Version, output: &Bytes) {
         let agreed = self.agreed(version.generation);
         let effect = agreed.effects().get(command);
         assert!(
             effect.is_some_and(|(index, of)| (index, of) == (&version.index, output)),
-            "{command:?} is acknowledged at {version:?} with {output:?}, and was applied as {effect:?}"
+            "{command:?} is acknowledged at {version:?} with {output:?}, but was applied as \
+             {effect:?}"
         );
         agreed.acked = agreed.acked.max(version.index);
         agreed.acknowledged.push((version.index, command.clone()));
     }
 
-    /// A read was answered in the last step of a member; `floor` is from when it was asked for.
+    /// Checks a read that a member answered in its last step. `floor` was taken when the read was
+    /// requested.
     pub(super) fn read<S: Recorded>(
         &self,
         machine: &GroupMachine<S>,
@@ -101,36 +108,37 @@ impl Ledger {
         let status = machine.status();
         assert!(
             status.phase == Phase::Open,
-            "{} answers a read at {version:?}, and its generation is {:?}",
+            "{} answers a read at {version:?} while its generation is {:?}",
             status.me,
             status.phase
         );
         assert!(
             status.generation == Some(version.generation) && status.applied >= version.index,
-            "{} answers a read at {version:?}, and has applied {} of {:?}",
+            "{} answers a read at {version:?}, but has only applied {} of {:?}",
             status.me,
             status.applied,
             status.generation
         );
         let Some(agreed) = self.find(&version.generation) else {
-            panic!("a read is answered at {version:?}, which nobody was seen in");
+            panic!("a read is answered at {version:?}, in an unknown generation");
         };
         if let Some(known) = floor.0.get(&version.generation) {
             assert!(
                 version.index >= known.acked,
-                "a stale read: it shows {version:?}, and {} was acknowledged before it was asked for",
+                "stale read: it returns {version:?}, but {} was acknowledged before the request",
                 known.acked
             );
             assert!(
                 known.sealed.is_none() || known.sealed != agreed.merging.sealed(),
-                "a stale read: it shows {version:?}, and was asked for after {:?}",
+                "stale read: it returns {version:?}, but was requested after {:?}",
                 known.sealed
             );
         }
         agreed.keeps_acknowledged(machine, seen);
     }
 
-    /// What was acknowledged is part of the state of a member that has come so far; `seen` is from its last step.
+    /// Checks that a member's state contains all acknowledged commands up to its applied index.
+    /// `seen` is the status after the member's last step.
     pub(super) fn keeps_acknowledged<S: Recorded>(
         &self,
         machine: &GroupMachine<S>,
@@ -143,7 +151,7 @@ impl Ledger {
 }
 
 impl Agreed {
-    /// What was acknowledged is part of the state of each member that has come so far.
+    /// Checks that a member's state contains all acknowledged commands up to its applied index.
     pub(super) fn keeps_acknowledged<S: Recorded>(
         &self,
         machine: &GroupMachine<S>,
@@ -160,7 +168,7 @@ impl Agreed {
             }
             assert!(
                 machine.state().has(&command),
-                "{} has applied {}, and lacks {command:?}, which was acknowledged at {index}",
+                "{} has applied {}, but lacks {command:?}, which was acknowledged at {index}",
                 status.me,
                 status.applied
             );

@@ -1,24 +1,24 @@
-//! What is on a disk.
+//! The durable contents of a disk.
 
 use super::{
     Configuration, Entry, GroupMachine, HardState, Index, Payload, Position, Recovered,
     StateMachine, StoreImage, Write,
 };
 
-/// What is on a disk, for one group.
+/// The durable contents of a disk for one group.
 #[derive(Clone, Debug, Default)]
 pub struct Image {
     store: StoreImage,
     hard_state: Option<HardState>,
-    /// The voters that the snapshot names.
+    /// The configuration in the snapshot.
     configuration: Option<Configuration>,
 }
 
 impl Image {
-    /// A write becomes durable.
+    /// Applies a write that has become durable.
     ///
     /// # Panics
-    /// Where it does not go on from what is there.
+    /// Panics if the write is inconsistent with the current contents.
     pub(super) fn carry_out(&mut self, write: Write) {
         if write.reset {
             self.configuration = None;
@@ -32,10 +32,11 @@ impl Image {
         }
     }
 
-    /// A node has just started with what is here: that is what it goes by.
+    /// Checks that a node that has just started has restored the hard state and the log of this
+    /// image.
     ///
     /// # Panics
-    /// Where it is not.
+    /// Panics if the state machine differs from the image.
     pub(super) fn is_found<S: StateMachine>(&self, machine: &GroupMachine<S>) {
         let Some(hard_state) = self.hard_state() else {
             return;
@@ -48,11 +49,11 @@ impl Image {
                     hard_state.generation,
                     hard_state.term
                 ),
-            "a node starts with {status:?}, and its disk has {hard_state:?}"
+            "a node starts with {status:?}, but its disk has {hard_state:?}"
         );
         assert!(
             status.last.index == self.last(),
-            "{} starts with a log that ends at {}, and its disk has one up to {}",
+            "{} starts with a log that ends at {}, but the log on its disk ends at {}",
             status.me,
             status.last,
             self.last()
@@ -60,7 +61,7 @@ impl Image {
         for entry in self.entries() {
             assert!(
                 machine.entry(entry.index) == Some(entry),
-                "{} starts with {:?} at {}, where its disk has {entry:?}",
+                "{} starts with {:?} at {}, but its disk has {entry:?}",
                 status.me,
                 machine.entry(entry.index),
                 entry.index
@@ -68,11 +69,12 @@ impl Image {
         }
     }
 
-    /// A member wants `write` to be durable after all that `wait`; it is the first of its run, or not. It takes nothing back
-    /// that was promised before, by this run or an earlier one.
+    /// Checks that `write` revokes no promise of this run or an earlier one. `wait` yields the
+    /// unsynced writes that precede it, and `is_first` is set for the first write of a run.
     ///
     /// # Panics
-    /// Where it does.
+    /// Panics if the term decreases, a vote is lost, or the first write changes the term, the vote
+    /// or the generation.
     pub(super) fn keeps_promises<'a>(
         &self,
         wait: impl DoubleEndedIterator<Item = &'a Write>,
@@ -90,33 +92,33 @@ impl Image {
             !is_first
                 || (before.term, before.vote, before.generation)
                     == (now.term, now.vote, now.generation),
-            "a start makes {now:?} of {before:?}"
+            "a restart writes {now:?} over {before:?}"
         );
         assert!(
             now.term >= before.term,
-            "the term falls from {} to {}",
+            "the stored term decreases from {} to {}",
             before.term,
             now.term
         );
         assert!(
             now.term > before.term || before.vote.is_none() || now.vote == before.vote,
-            "a vote of term {} is forgotten",
+            "the vote of term {} is lost",
             now.term
         );
     }
 
-    /// The node starts anew.
+    /// Discards the staged snapshot chunks, as a restart does.
     pub(super) fn forget_staged(&mut self) {
         self.store.forget_staged();
     }
 
-    /// What a node finds that starts with it.
+    /// Returns the state that a node recovers when it starts from this image.
     #[must_use]
     pub fn recovered(&self) -> Option<Recovered> {
         self.store.recovered()
     }
 
-    /// What the promises of the node rest on.
+    /// Returns the hard state, which records the node's promises.
     #[must_use]
     pub const fn hard_state(&self) -> Option<&HardState> {
         self.hard_state.as_ref()
@@ -126,27 +128,27 @@ impl Image {
         self.store.outline().snapshot().unwrap_or_default()
     }
 
-    /// The last entry that it has, or of which it has the effect.
+    /// Returns the last index that the log or the snapshot covers.
     #[must_use]
     pub fn last(&self) -> Index {
         let end = self.store.outline().log().map(|(_, last)| last);
         end.unwrap_or_default().max(self.covered())
     }
 
-    /// Whether it has the entry, or a snapshot with its effect.
+    /// Returns whether the log contains the entry at `at`, or the snapshot covers its index.
     #[must_use]
     pub fn has(&self, at: Position) -> bool {
         let entry = self.store.entry(at.index);
         at.index <= self.covered() || entry.is_some_and(|entry| entry.term == at.term)
     }
 
-    /// The entries that no snapshot covers.
+    /// Returns the entries after the snapshot.
     pub fn entries(&self) -> impl Iterator<Item = &Entry> {
         let indexes = self.covered().0 + 1..=self.last().0;
         indexes.filter_map(|index| self.store.entry(Index(index)))
     }
 
-    /// How many vote after a restart; zero where nobody is known to.
+    /// Returns the number of voters after a restart, or zero if the image has no configuration.
     #[must_use]
     pub fn voters(&self) -> usize {
         let mut voters = self

@@ -1,4 +1,4 @@
-//! All generations of a run, and what holds from one step of a member to the next.
+//! The history of all generations of a run, and the invariants between a member's steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,22 +15,23 @@ use super::{
     Role, Status,
 };
 
-/// What is expected of a run beyond what always holds.
+/// Optional properties that the ledger checks in addition to the safety rules.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Expected {
-    /// Members with the same state have the same snapshot.
+    /// Whether members with the same state must produce identical snapshots.
     pub is_canonical: bool,
 }
 
-/// All generations of a run, and what its members and applications were told.
+/// The history of all generations of a run, including the results that applications received.
 ///
 /// # Panics
-/// Whatever it is told of may break a rule: each method panics then, and says which.
+/// Every method that records an observation panics if it detects a safety violation. The message
+/// names the rule.
 #[derive(Debug, Default)]
 pub struct Ledger {
     pub(super) expected: Expected,
     pub(super) generations: BTreeMap<Generation, Agreed>,
-    /// Commands of which it was said that they were not applied, and never will be.
+    /// Commands that were reported as cancelled or rejected, and must never be applied.
     pub(super) never: BTreeSet<Bytes>,
     gone: Gone,
     /// Members that have left.
@@ -40,7 +41,7 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// A run that has not begun.
+    /// Creates an empty ledger.
     #[must_use]
     pub fn new(expected: Expected) -> Self {
         Self {
@@ -51,12 +52,12 @@ impl Ledger {
 
     // ---- Generations ----
 
-    /// All generations that were seen.
+    /// Returns the history of every observed generation.
     pub fn generations(&self) -> impl Iterator<Item = &Agreed> {
         self.generations.values()
     }
 
-    /// One of them.
+    /// Returns the history of a generation, if the generation was observed.
     #[must_use]
     pub fn find(&self, generation: &Generation) -> Option<&Agreed> {
         self.generations.get(generation)
@@ -67,7 +68,7 @@ impl Ledger {
         agreed.or_insert_with(|| Agreed::new(generation))
     }
 
-    /// A member has gone over to a generation that goes on from another.
+    /// Records the origin of a recovered generation to which a member has switched.
     pub(super) fn recovered(&mut self, recovery: &Recovery) {
         let parent = recovery.parent.generation;
         let origin = &mut self.agreed(recovery.generation).origin;
@@ -77,17 +78,17 @@ impl Ledger {
         });
     }
 
-    /// It is proved that nobody can lead a generation any more.
+    /// Records the proof that a generation can never have a leader again.
     pub fn is_over(&mut self, generation: Generation) {
         self.agreed(generation).is_over = true;
     }
 
-    /// Whether one generation goes on from another, over others in between.
+    /// Returns whether `of` was recovered from `from`, directly or indirectly.
     #[must_use]
     pub fn descends(&self, from: &Generation, of: &Generation) -> bool {
         let origin = |of: &Generation| self.find(of)?.origin;
         let mut at = *of;
-        // Each is created once, from one that was there before.
+        // The loop ends, because each generation is created once, from an older generation.
         while let Some(Origin { parent, .. }) = origin(&at) {
             at = parent;
             if at == *from {
@@ -99,33 +100,33 @@ impl Ledger {
 
     // ---- Members ----
 
-    /// A peer is told to leave.
+    /// Records that a peer was asked to leave.
     pub(super) fn leaves(&mut self, peer: PeerId) {
         self.gone.leaving.insert(peer);
     }
 
-    /// An operator has taken a peer for gone.
+    /// Records that an operator has removed a peer.
     pub(super) fn removes(&mut self, peer: PeerId) {
         self.gone.removed.insert(peer);
     }
 
-    /// Whether a peer was told to leave.
+    /// Returns whether a peer was asked to leave.
     #[must_use]
     pub fn is_leaving(&self, peer: &PeerId) -> bool {
         self.gone.leaving.contains(peer)
     }
 
-    /// A member has left.
+    /// Records that a member has left.
     pub(super) fn has_left(&mut self, member: Member) {
         self.left.insert(member);
     }
 
-    /// The disk of a member is rolled back: it does not know what it has promised.
+    /// Records that a member's disk was rolled back, so that the member has lost its promises.
     pub(super) fn forgets(&mut self, member: Member) {
         self.forgetful.insert(member);
     }
 
-    /// Whether the disk of a member was ever rolled back.
+    /// Returns whether a member's disk was ever rolled back.
     #[must_use]
     pub fn has_forgotten(&self, member: &Member) -> bool {
         self.forgetful.contains(member)
@@ -133,7 +134,8 @@ impl Ledger {
 
     // ---- Steps ----
 
-    /// A member has made a step: who it is now. [`step`](Self::step) follows.
+    /// Detects whether a member has changed its incarnation or generation in a step. Call this
+    /// before [`step`](Self::step).
     pub(super) fn meets(&mut self, status: &Status<'_>, seen: &mut Seen) {
         seen.is_new = seen.me != Some(status.me) || seen.generation != status.generation;
         if !seen.is_new {
@@ -145,7 +147,7 @@ impl Ledger {
         seen.begins_anew(status);
     }
 
-    /// A member has become another one: it has left a creation, or discards a generation that has ended.
+    /// Checks that a member with a new incarnation was allowed to leave its previous generation.
     fn changes_over(&self, status: &Status<'_>, seen: &Seen) {
         let (Some(before), Some(now)) = (seen.generation, status.generation) else {
             return;
@@ -153,20 +155,21 @@ impl Ledger {
         let Some(agreed) = self.find(&before) else {
             return;
         };
-        // A creation in which nothing was ever committed is left for another one, in one step where that is known. So is a
-        // generation that has lost its quorum, by a member that has nothing of it.
+        // A member can leave a generation that never committed anything, in a single step if it
+        // knows another generation. A member with an empty log can also leave a generation that has
+        // lost its quorum.
         assert!(
             seen.last == Position::ZERO
                 || agreed.merging.had_ended()
                 || self.descends(&before, &now)
                 || agreed.last() <= Index(1),
-            "{} discards {before} for {now}, and nobody has seen that it had ended",
+            "{} discards {before} for {now}, but no seal was observed",
             status.me
         );
     }
 
-    /// A member has made a step: what has changed since the last one. `disk` gives what is durable at each peer, `None`
-    /// where nothing is kept.
+    /// Checks the changes since a member's previous step. `disk` returns the durable state of a
+    /// peer, or `None` if the peer uses volatile storage.
     pub(super) fn step<'a, S: Recorded>(
         &mut self,
         machine: &GroupMachine<S>,
@@ -177,7 +180,7 @@ impl Ledger {
         let status = machine.status();
         assert!(
             status.term >= seen.term,
-            "the term of {} falls from {} to {}",
+            "the term of {} decreases from {} to {}",
             status.me,
             seen.term,
             status.term
@@ -221,7 +224,7 @@ impl Ledger {
         }
     }
 
-    /// What a leader is the first to report as committed is on the disks of a majority.
+    /// Checks that an entry is durable on a quorum when the leader first reports it as committed.
     fn is_held<'a>(
         &self,
         status: &Status<'_>,
@@ -231,30 +234,32 @@ impl Ledger {
     ) {
         let agreed = status.generation.and_then(|of| self.find(&of));
         let seal = agreed.and_then(|agreed| agreed.merging.sealed());
-        // Those that have acknowledged what lies behind a seal may have gone over since.
+        // Voters that acknowledged entries after a seal may have switched generation since.
         if seal.is_some_and(|seal| newest.index > seal.at.index) {
             return;
         }
         let has_it = |voter: &Member| {
             let image = disk(&voter.peer);
             let hard_state = image.and_then(Image::hard_state);
-            // One that has gone over to what was made of this generation without its leader, whose acknowledgement was
-            // on its way until now.
+            // The voter may have switched to a generation that was recovered without this leader,
+            // while its acknowledgement was in flight.
             let went_on = hard_state.and_then(|state| state.generation);
             let is_recovered = status
                 .generation
                 .zip(went_on)
                 .is_some_and(|(this, now)| this != now && self.descends(&this, &now));
             let is_same = hard_state.is_some_and(|state| state.incarnation == voter.incarnation);
-            // One that was rolled back may have had it when it acknowledged it. A learner that has left, and did not know
-            // that it was to vote, votes no more: others whose votes are enough without it have what is committed with it.
+            // A voter whose disk was rolled back may have had the entry when it acknowledged it. A
+            // learner that left without knowing of its promotion never votes again, so any quorum
+            // without it includes a voter that has the entry.
             self.has_forgotten(voter)
                 || self.left.contains(voter)
                 || is_recovered
                 || is_same && image.is_some_and(|image| image.has(newest))
         };
         let is_enough = |configuration: &Configuration| configuration.is_quorum(has_it);
-        // A change of voters may follow in the step that commits, which was counted among those before.
+        // The step that commits the entry may also append a configuration. The previous
+        // configuration counted in that case.
         assert!(
             [status.configuration, &seen.configuration]
                 .into_iter()
@@ -264,15 +269,17 @@ impl Ledger {
         );
     }
 
-    /// What can only be said once the run is over.
+    /// Runs the checks that require the complete run.
     pub fn close(&self) {
         self.winners_have_writes();
     }
 }
 
-/// What a leader does on its own account: it commits by an entry of its term alone, and changes the voters
-/// only after one, and only when the change before has committed. What goes wrong otherwise takes
-/// several leaders and much luck; that the rule is kept can be seen at once.
+/// Checks the rules that a leader must follow locally.
+///
+/// A leader commits only through an entry of its current term. It changes the voters only after it
+/// has committed such an entry, and only after the previous change has committed. A violation
+/// causes harm only in rare schedules with several leaders, but this check detects it immediately.
 fn leads_by_the_rules<S: Recorded>(machine: &GroupMachine<S>, seen: &Seen) {
     let status = machine.status();
     if !seen.led(&status) {
@@ -284,7 +291,7 @@ fn leads_by_the_rules<S: Recorded>(machine: &GroupMachine<S>, seen: &Seen) {
     };
     assert!(
         status.commit == seen.commit || is_of_its_term(status.commit),
-        "{} leads term {} and commits {} by counting alone",
+        "{} leads term {} and commits {}, an entry of an earlier term, by counting replicas",
         status.me,
         status.term,
         status.commit
@@ -296,19 +303,19 @@ fn leads_by_the_rules<S: Recorded>(machine: &GroupMachine<S>, seen: &Seen) {
     if (seen.last.index.0 + 1..=status.last.index.0).any(|index| is_change(&index)) {
         assert!(
             is_of_its_term(status.commit),
-            "{} changes the voters and has committed nothing in term {}",
+            "{} changes the voters before committing an entry in term {}",
             status.me,
             status.term
         );
         let pending = status.commit.0 + 1..=status.last.index.0;
         assert!(
             pending.filter(is_change).count() <= 1,
-            "{} changes the voters twice at once",
+            "{} has two uncommitted configuration changes",
             status.me
         );
         assert!(
             status.configuration.is_sound(),
-            "{} appends {:?}",
+            "{} appends an invalid configuration: {:?}",
             status.me,
             status.configuration
         );
@@ -316,7 +323,7 @@ fn leads_by_the_rules<S: Recorded>(machine: &GroupMachine<S>, seen: &Seen) {
 }
 
 impl Agreed {
-    /// What is new in the log of a member.
+    /// Records the new entries in a member's log.
     fn logs<S: Recorded>(&mut self, machine: &GroupMachine<S>, seen: &Seen) {
         let status = machine.status();
         if status.last == seen.last {
@@ -332,7 +339,8 @@ impl Agreed {
         }
     }
 
-    /// What a member newly reports as committed. Gives the last entry that it is the first to report.
+    /// Records the entries that a member newly reports as committed. Returns the last entry that no
+    /// member had reported before.
     fn commits<S: Recorded>(
         &mut self,
         machine: &GroupMachine<S>,
@@ -348,7 +356,7 @@ impl Agreed {
         for index in (first.0..=status.commit.0).map(Index) {
             let Some(entry) = machine.entry(index) else {
                 panic!(
-                    "{} has committed {index}, keeps the log from {}, and lacks the entry",
+                    "{} has committed {index} and retains the log from {}, but lacks the entry",
                     status.me, status.first_retained
                 );
             };
@@ -367,7 +375,7 @@ impl Agreed {
         self.leads(status.term, status.me, seen.run);
         assert!(
             status.last.term == status.term,
-            "{} leads term {} with a log that ends at {}: nothing before it is ever committed by itself",
+            "{} leads term {}, but its log ends at {}, so earlier entries may never commit",
             status.me,
             status.term,
             status.last
@@ -388,13 +396,13 @@ impl Agreed {
             return;
         }
         let effects = machine.state().effects();
-        // What a creator has applied before it began is part of what it began with.
+        // Commands that the creator applied before the recovery are part of the inherited state.
         let began_at = self.origin.map_or(Index::ZERO, |origin| origin.at.index);
         let news = effects[seen.effects.min(effects.len())..].iter();
         for effect in news.filter(|effect| effect.index > began_at) {
             assert!(
                 !never.contains(&effect.command),
-                "{} has {effect:?}, which was given up or refused",
+                "{} has {effect:?}, which was cancelled or rejected",
                 status.me
             );
             self.effect(status.me, effect);

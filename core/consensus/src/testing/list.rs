@@ -1,4 +1,4 @@
-//! A state machine that remembers its commands.
+//! An application state machine that stores its commands.
 
 use bytes::Bytes;
 use smalti_base::id::UniqueId;
@@ -6,7 +6,9 @@ use smalti_base::id::UniqueId;
 use super::record::{Effect, Record, Recorded, digest_with};
 use super::{ApplyContext, FrozenState, RestoreError, StateMachine};
 
-/// All commands, in order. The output of each is its number, from 1, as text. No two commands are the same.
+/// A state machine that stores all commands in order.
+///
+/// The output of a command is its 1-based position as a decimal string. Commands must be unique.
 #[derive(Clone, Debug, Default)]
 pub struct List {
     commands: Vec<Bytes>,
@@ -16,14 +18,14 @@ pub struct List {
 }
 
 impl List {
-    /// The same under another name, as if commands meant something else.
+    /// Sets a different signature, to simulate an application whose commands have another meaning.
     #[must_use]
     pub const fn called(mut self, name: u8) -> Self {
         self.signature = [name; 32];
         self
     }
 
-    /// The commands that the state is made of.
+    /// Returns the commands in the state.
     #[must_use]
     pub fn commands(&self) -> &[Bytes] {
         &self.commands
@@ -82,7 +84,7 @@ impl Recorded for List {
     }
 }
 
-/// The commands up to some moment; each is a chunk.
+/// A frozen copy of a [`List`], with one chunk per command.
 #[derive(Clone, Debug)]
 pub struct FrozenList(Vec<Bytes>);
 

@@ -1,4 +1,4 @@
-//! Generations that end for others: which have, and that nothing happens in them afterwards.
+//! Tracks sealed generations, and checks that they apply no commands after the seal.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,20 +12,20 @@ use super::{
 };
 use crate::Verdict;
 
-/// Whether one generation goes on, as seen from outside.
+/// The observed seals and reopenings of one generation.
 #[derive(Debug, Default)]
 pub struct Merging {
-    /// The entries that were committed to end the generation, and what each was for.
+    /// The committed `Sealed` entries, each with its target.
     targets: BTreeMap<Index, Summary>,
-    /// The entries that were committed to reopen it, and which seal each was for.
+    /// The committed `Reopened` entries, each with the position of the seal that it lifts.
     reopened: BTreeMap<Index, Position>,
     /// The generations that operators have discarded in favor of this one.
     overruled: BTreeSet<Generation>,
     /// The seals that members have applied.
     seals: BTreeMap<Index, Seal>,
-    /// How far a member had applied the log, and the generation went on.
+    /// The highest index that a member has applied while the generation was not sealed.
     open_at: Index,
-    /// The commands that any member was seen to have applied.
+    /// The highest command count that any member has reported.
     commands: u64,
 }
 
@@ -45,7 +45,7 @@ impl Merging {
         }
     }
 
-    /// The seal that the generation is under at `index`, if a member was seen to have applied it.
+    /// Returns the seal in effect at `index`, if a member was observed to apply it.
     fn sealed_before(&self, index: Index) -> Option<Seal> {
         let (at, seal) = self.seals.range(..index).next_back()?;
         let mut since = self.reopened.range(*at..index);
@@ -53,31 +53,31 @@ impl Merging {
         (!is_reopened).then_some(*seal)
     }
 
-    /// The seal that the generation is under now.
+    /// Returns the seal that is currently in effect.
     #[must_use]
     pub fn sealed(&self) -> Option<Seal> {
         let seal = self.sealed_before(Index(u64::MAX));
         seal.filter(|seal| seal.at.index >= self.open_at)
     }
 
-    /// Whether a member may have left the generation because it had ended.
+    /// Returns whether the generation was ever sealed, which allows a member to leave it.
     pub(super) fn had_ended(&self) -> bool {
         !self.seals.is_empty()
     }
 
-    /// How many entries were committed to end the generation, and had no effect.
+    /// Returns the number of committed `Sealed` entries that had no effect.
     #[must_use]
     pub fn void_seals(&self) -> u64 {
         let has_no_effect = |index: &&Index| !self.seals.contains_key(index);
         self.targets.keys().filter(has_no_effect).count() as u64
     }
 
-    /// A member has applied so many commands.
+    /// Records the command count of a member.
     pub(super) fn has_seen(&mut self, commands: u64) {
         self.commands = self.commands.max(commands);
     }
 
-    /// A member has applied the log up to `index`, and its generation goes on.
+    /// Records that a member has applied the log up to `index` and its generation is not sealed.
     pub(super) fn goes_on(&mut self, index: Index) {
         self.open_at = self.open_at.max(index);
     }
@@ -87,33 +87,34 @@ impl Merging {
         self.reopened.values().any(|of| *of == seal.at)
     }
 
-    /// A member has applied the seal of its generation.
+    /// Checks and records a seal that a member has applied.
     pub(super) fn seal(&mut self, seal: Seal) {
         if let Some(target) = self.targets.get(&seal.at.index) {
             let verdict = seal.summary.verdict(target, &Config::default());
             assert!(
                 verdict == Verdict::Switch && seal.into == target.generation,
-                "{seal:?}, which was to end for {target:?}"
+                "{seal:?} is not justified by its target {target:?}"
             );
         }
-        // A member that lags applies a seal late: others have gone on since, where the generation was reopened.
+        // A lagging member applies a seal late. If the seal was lifted, other members may have
+        // applied more commands since.
         assert!(
             self.is_reopened(&seal) || self.commands <= seal.commands,
-            "{seal:?}, and a member has applied {} commands there",
+            "{seal:?} counts too few commands: a member has applied {} commands",
             self.commands
         );
         let first = *self.seals.entry(seal.at.index).or_insert(seal);
-        assert!(first == seal, "{first:?}, and {seal:?}");
+        assert!(first == seal, "members apply different seals: {first:?} and {seal:?}");
     }
 }
 
 impl Agreed {
-    /// A command is applied at `index`.
+    /// Checks that no seal prevents a command from being applied at `index`.
     pub(super) fn is_allowed(&self, index: Index) {
         if let Some(seal) = self.merging.sealed_before(index) {
             assert!(
                 !self.has_all(seal.at.index, index),
-                "a command is applied at {index} of {}, behind {seal:?}",
+                "a command is applied at {index} of {}, after {seal:?}",
                 self.generation
             );
         }
@@ -142,7 +143,7 @@ impl Ledger {
                     |it: &Seal| it.summary.inherited.is_some() || it.summary.overrules.is_some();
                 assert!(
                     cycle.len() > 2 && cycle.iter().any(is_related),
-                    "generations have ended for each other: {cycle:?}"
+                    "sealed generations form a cycle: {cycle:?}"
                 );
                 return;
             }
@@ -182,7 +183,7 @@ impl Ledger {
         }
     }
 
-    /// A member has discarded its generation for another.
+    /// Checks the event that a member emits when it discards its generation for another.
     pub(super) fn discarded(&self, given_up: &Discarded, reads_only: bool) {
         let Discarded {
             version,
@@ -192,13 +193,13 @@ impl Ledger {
         let agreed = self.find(&version.generation);
         assert!(
             reads_only || agreed.is_some_and(|agreed| agreed.merging.had_ended()),
-            "{version:?} is discarded, and nobody has seen that it had ended"
+            "{version:?} is discarded, but no seal was observed"
         );
         let is_sealed = agreed.and_then(|agreed| agreed.merging.sealed()).is_some();
         let commands = agreed.map_or(0, |agreed| agreed.effects().len() as u64);
         assert!(
             !is_sealed || commands <= *total_commands,
-            "{version:?} is discarded with {total_commands} commands, and {commands} were applied"
+            "{version:?} is discarded with {total_commands} commands, but {commands} were applied"
         );
     }
 

@@ -1,4 +1,4 @@
-//! What a member may say: nothing that is not durable, and to nobody what it has promised to another.
+//! Checks that a member sends only durable promises, and votes at most once per term.
 
 use smalti_base::id::PeerId;
 
@@ -7,8 +7,8 @@ use super::ledger::Ledger;
 use super::{AppendOutcome, Envelope, Manifest, Member, Message, Relay, Term, Vote};
 
 impl Ledger {
-    /// A member sends a message, in the `run`-th run of its node. `disk` is what is durable there; `None` where nothing is
-    /// kept.
+    /// Checks a message that a member sends in the given run of its node. `disk` is the node's
+    /// durable state, or `None` if the node uses volatile storage.
     pub(super) fn says(
         &mut self,
         (from, run): (PeerId, u32),
@@ -17,7 +17,7 @@ impl Ledger {
         disk: Option<&Image>,
     ) {
         let to = match envelope.relay {
-            // Its sender has said so before.
+            // A relayed message was already checked when its origin sent it.
             Some(Relay::From(_)) => return,
             Some(Relay::To(addressee)) => addressee,
             Some(Relay::ToLeader) | None => to,
@@ -30,7 +30,7 @@ impl Ledger {
         match &envelope.message {
             Message::Manifest(Some(manifest)) => self.snapshot(manifest),
             Message::RequestVote(request) => {
-                // A candidate has voted for itself, and asks only once that is durable.
+                // A candidate votes for itself, and requests votes only after that vote is durable.
                 self.votes(envelope, request.term, me, me, run);
             }
             Message::Vote(Vote {
@@ -40,7 +40,7 @@ impl Ledger {
                 ..
             }) => {
                 let Some(incarnation) = envelope.to else {
-                    panic!("{me} votes and knows not for whom: {envelope:?}");
+                    panic!("{me} sends a vote without a candidate: {envelope:?}");
                 };
                 let peer = to;
                 let candidate = Member { peer, incarnation };
@@ -60,7 +60,7 @@ impl Ledger {
                     let is_later = hard_state.is_some_and(|state| state.term > reply.term);
                     assert!(
                         disk.last() >= index || is_later,
-                        "{me} acknowledges {index}, and its disk has the log up to {}",
+                        "{me} acknowledges {index}, but the log on its disk ends at {}",
                         disk.last()
                     );
                 }
@@ -78,14 +78,14 @@ impl Ledger {
         run: u32,
     ) {
         let Some(generation) = envelope.generation else {
-            panic!("{voter} votes and belongs to no generation: {envelope:?}");
+            panic!("{voter} votes without belonging to a generation: {envelope:?}");
         };
         if !self.has_forgotten(&voter) {
             self.agreed(generation).votes(term, voter, candidate, run);
         }
     }
 
-    /// A member writes a snapshot, or offers it.
+    /// Checks a snapshot that a member writes or offers.
     pub(super) fn snapshot(&mut self, manifest: &Manifest) {
         if self.expected.is_canonical {
             self.agreed(manifest.generation).snapshot(manifest);

@@ -1,30 +1,31 @@
-//! What a state machine has applied, as a ledger reads it.
+//! Records the commands that an application state machine applies, for the ledger to check.
 
 use bytes::Bytes;
 use smalti_base::id::Digest;
 
 use super::{Index, StateMachine};
 
-/// A command that was applied, and what came of it.
+/// An applied command and its output.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Effect {
-    /// The entry that it was in.
+    /// The index of the entry that contained the command.
     pub index: Index,
     /// The command.
     pub command: Bytes,
-    /// What the state machine gave for it.
+    /// The output of the state machine.
     pub output: Bytes,
 }
 
-/// A state machine that remembers what it has applied.
+/// A state machine that records the commands that it applies.
 pub trait Recorded: StateMachine {
-    /// What was applied here one by one, in order; nothing of what snapshots brought.
+    /// Returns the commands that this instance has applied, in order. Commands that were restored
+    /// from a snapshot are not included.
     fn effects(&self) -> &[Effect];
 
-    /// The digest of all commands that the state is made of, in their order.
+    /// Returns a digest of all commands in the state, which depends on their order.
     fn digest(&self) -> u64;
 
-    /// Whether the state is made of this command, among others.
+    /// Returns whether the state includes `command`.
     fn has(&self, command: &[u8]) -> bool;
 }
 
@@ -35,10 +36,10 @@ pub(super) struct Record {
 }
 
 impl Record {
-    /// A command is applied; `is_known`: the state was made of it before.
+    /// Records an applied command.
     ///
     /// # Panics
-    /// If it was.
+    /// Panics if `is_known` is set, which means that the state already included the command.
     pub(super) fn applied(&mut self, effect: Effect, is_known: bool) {
         assert!(!is_known, "{effect:?} is applied a second time");
         self.effects.push(effect);
@@ -49,11 +50,11 @@ impl Record {
     }
 }
 
-/// The digest of a state that is made of one more command.
+/// Returns the digest of a state after one more command.
 pub(super) fn digest_with(digest: u64, parts: &[&[u8]]) -> u64 {
     let before = digest.to_le_bytes();
     let parts = [&[&before[..]], parts].concat();
     let digest = Digest::of("testing: a state", &parts);
     let (first, _) = digest.as_bytes().split_at(8);
-    u64::from_le_bytes(first.try_into().expect("there are eight"))
+    u64::from_le_bytes(first.try_into().expect("the slice has eight bytes"))
 }

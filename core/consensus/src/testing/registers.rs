@@ -1,4 +1,4 @@
-//! A state machine of a few numbers, of which histories can be judged.
+//! A state machine of integer registers, whose histories can be checked for linearizability.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,31 +10,31 @@ use smalti_base::wire::{decode, encode};
 use super::record::{Effect, Record, Recorded, digest_with};
 use super::{ApplyContext, FrozenState, RestoreError, StateMachine};
 
-/// Names a command over all runs of all nodes. The numbers of one client only grow.
+/// A command id that is unique across all runs of all nodes. The numbers of a client increase
+/// monotonically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct CommandId {
-    /// One run of one node.
+    /// The client, which is one run of one node.
     pub client: u32,
-    /// Its commands, from 1.
+    /// The client's sequence number, starting at 1.
     pub number: u32,
 }
 
-/// What is done with a register, which holds 0 at first.
+/// An operation on a register. Registers are initially 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Operation {
     /// Replaces the value.
     Put(u64),
-    /// Replaces the value where it is the first.
+    /// Compare-and-swap: sets the second value if the register holds the first.
     Swap(u64, u64),
-    /// Makes a value of the present one and another, such that the order of all those that were
-    /// appended can be told from it.
+    /// Hashes the argument into the value, so that the result depends on the order of all appends.
     Append(u64),
-    /// Adds.
+    /// Adds to the value, wrapping on overflow.
     Add(u64),
 }
 
 impl Operation {
-    /// The value that `value` becomes.
+    /// Returns the result of applying the operation to `value`.
     #[must_use]
     pub fn of(self, value: u64) -> u64 {
         match self {
@@ -47,33 +47,33 @@ impl Operation {
     }
 }
 
-/// A command.
+/// A command for [`Registers`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Command {
-    /// Its name.
+    /// The unique id.
     pub id: CommandId,
     /// The register.
     pub key: u8,
-    /// What is done with it.
+    /// The operation on the register.
     pub operation: Operation,
 }
 
 impl Command {
-    /// As the group is given it.
+    /// Encodes the command for submission to the group.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let bytes = encode(self).expect("numbers can always be encoded");
         Bytes::from(bytes)
     }
 
-    /// The command that these bytes are, if they are one.
+    /// Decodes a command, or returns `None` if the bytes are invalid.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         decode(bytes).ok()
     }
 }
 
-/// The value that the output of a command holds: the one before it.
+/// Decodes the output of a command, which is the register's previous value.
 #[must_use]
 pub fn value_of(output: &[u8]) -> Option<u64> {
     Some(u64::from_le_bytes(output.try_into().ok()?))
@@ -82,25 +82,25 @@ pub fn value_of(output: &[u8]) -> Option<u64> {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Contents {
     values: BTreeMap<u8, u64>,
-    /// The last command of each client.
+    /// The number of each client's last command.
     clients: BTreeMap<u32, u32>,
-    /// Of all that was applied, and where.
+    /// The digest of all applied commands and their indexes.
     digest: u64,
 }
 
-/// What the registers of all members of a group have in common.
+/// The options of [`Registers`], which are the same on all members of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rules {
-    /// All commands are those of clients that keep to the rules: each is sent once, and comes in its order. Else what is
-    /// no command, or comes again, changes nothing.
+    /// Whether all commands come from correct clients, which send each command once and in order.
+    /// If not, invalid and repeated commands are ignored.
     pub is_honest: bool,
-    /// Members with the same state have the same snapshot.
+    /// Whether members with the same state produce identical snapshots.
     pub is_canonical: bool,
-    /// The bytes of a chunk of a snapshot, at most.
+    /// The maximum size of a snapshot chunk in bytes.
     pub chunk_len: usize,
 }
 
-/// The registers. The output of a command is the value before it.
+/// A set of integer registers. The output of a command is the register's previous value.
 #[derive(Clone, Debug)]
 pub struct Registers {
     contents: Arc<Contents>,
@@ -109,7 +109,7 @@ pub struct Registers {
 }
 
 impl Registers {
-    /// All registers hold 0.
+    /// Creates registers that all hold 0.
     #[must_use]
     pub fn new(rules: Rules) -> Self {
         Self {
@@ -119,19 +119,19 @@ impl Registers {
         }
     }
 
-    /// What a register holds.
+    /// Returns the value of a register.
     #[must_use]
     pub fn value(&self, key: u8) -> u64 {
         self.contents.values.get(&key).copied().unwrap_or_default()
     }
 
-    /// The values of all registers that were ever written.
+    /// Returns the values of all registers that were ever written.
     #[must_use]
     pub fn values(&self) -> &BTreeMap<u8, u64> {
         &self.contents.values
     }
 
-    /// The last command of each client that the state is made of.
+    /// Returns the number of each client's last applied command.
     #[must_use]
     pub fn clients(&self) -> &BTreeMap<u32, u32> {
         &self.contents.clients
@@ -149,7 +149,7 @@ impl StateMachine for Registers {
         let command = Command::decode(bytes);
         let Some(command) = command.filter(|it| self.rules.is_honest || !self.has_applied(it.id))
         else {
-            assert!(!self.rules.is_honest, "{bytes:?} is no command");
+            assert!(!self.rules.is_honest, "{bytes:?} is not a valid command");
             return Bytes::new();
         };
         let is_known = self.has_applied(command.id);
@@ -203,7 +203,7 @@ impl Recorded for Registers {
     }
 }
 
-/// The registers at one moment.
+/// A frozen copy of [`Registers`].
 #[derive(Clone, Debug)]
 pub struct FrozenRegisters {
     contents: Arc<Contents>,

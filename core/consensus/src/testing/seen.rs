@@ -1,4 +1,4 @@
-//! What a member was after its last step.
+//! The status of a member after its last step.
 
 use std::collections::BTreeSet;
 
@@ -9,44 +9,44 @@ use super::{
     StateMachine, Status, Term,
 };
 
-/// A member as it was after its last step. One is made whenever a node starts.
+/// The status of a member after its last step. Each start of a node creates a new one.
 #[derive(Clone, Debug)]
 pub struct Seen {
-    /// The member that it was; `None` before its first step.
+    /// The member's identity, or `None` before its first step.
     pub me: Option<Member>,
-    /// The generation that it belonged to.
+    /// The member's generation.
     pub generation: Option<Generation>,
-    /// What it did.
+    /// The member's role.
     pub role: Role,
-    /// Its term.
+    /// The member's term.
     pub term: Term,
-    /// The leader that it followed, or itself.
+    /// The leader that the member knew, which may be the member itself.
     pub leader: Option<Member>,
-    /// Where its log ended.
+    /// The position of the last log entry.
     pub last: Position,
-    /// How far it knew the log to be committed.
+    /// The commit index.
     pub commit: Index,
-    /// How far its state machine had come.
+    /// The applied index.
     pub applied: Index,
-    /// Whether its generation went on.
+    /// The phase of the generation.
     pub phase: Phase,
-    /// The voters in force.
+    /// The configuration in effect.
     pub configuration: Configuration,
-    /// How many effects its state machine had.
+    /// The number of effects that the application state machine had recorded.
     pub effects: usize,
-    /// In which run of its node it was.
+    /// The number of the node's run.
     pub(super) run: u32,
-    /// It may not write, and goes wherever those are that may.
+    /// Whether the member is read-only, and therefore follows the writers to any generation.
     pub(super) reads_only: bool,
-    /// In its last step it has become another member, or has gone over to another generation.
+    /// Whether the member changed its incarnation or generation in its last step.
     pub(super) is_new: bool,
-    /// The seal that it was under before its last step and after it.
+    /// The seal that was in effect both before and after the last step.
     pub(super) stays_sealed: Option<Seal>,
-    /// The durable generation that it has discarded in this step.
+    /// The durable generation that the member discarded in this step.
     pub(super) discarded: Option<Generation>,
-    /// How many of the acknowledgements of its generation it was compared with.
+    /// The number of the generation's acknowledgements that the member was checked against.
     pub(super) acks: usize,
-    /// Commands that were acknowledged, and that it has yet to apply.
+    /// Acknowledged commands that the member has not applied yet.
     pub(super) owed: BTreeSet<(Index, Bytes)>,
 }
 
@@ -57,7 +57,7 @@ impl Default for Seen {
 }
 
 impl Seen {
-    /// Nothing was seen yet of a node that runs for the `run`-th time.
+    /// Creates the initial status for the given run of a node.
     #[must_use]
     pub fn new(run: u32) -> Self {
         Self {
@@ -82,22 +82,22 @@ impl Seen {
         }
     }
 
-    /// Whether it led.
+    /// Returns whether the member was the leader.
     #[must_use]
     pub fn leads(&self) -> bool {
         self.role == Role::Leader
     }
 
-    /// Whether it led the term that it leads now.
+    /// Returns whether the member was the leader before the step and still is, in the same term.
     pub(super) fn led(&self, status: &Status<'_>) -> bool {
         self.leads() && status.role == Role::Leader && self.term == status.term
     }
 
-    /// What was committed and applied stays so.
+    /// Checks that the commit index and the applied index never decrease.
     pub(super) fn goes_on(&self, status: &Status<'_>) {
         assert!(
             status.commit >= self.commit && status.applied >= self.applied,
-            "{} goes back from commit {} and applied {} to {} and {}",
+            "{} regresses from commit {} and applied {} to {} and {}",
             status.me,
             self.commit,
             self.applied,
@@ -106,21 +106,21 @@ impl Seen {
         );
     }
 
-    /// Up to where its log is the one that was seen.
+    /// Returns the index up to which the log is unchanged since the last step.
     pub(super) fn kept_up_to<S: StateMachine>(&self, machine: &GroupMachine<S>) -> Index {
         let there = machine.entry(self.last.index).map(|entry| entry.term);
         if self.last == Position::ZERO || there == Some(self.last.term) {
             self.last.index
         } else {
-            // What was committed here before was not cut.
+            // Committed entries are never truncated.
             self.commit
         }
     }
 
-    /// It is another member now, or one of another generation.
+    /// Resets the status after a change of incarnation or generation.
     pub(super) fn begins_anew(&mut self, status: &Status<'_>) {
         if self.me != Some(status.me) {
-            // It has left its generation, and promised nothing in its new incarnation.
+            // The member has left its generation, and its new incarnation has made no promises.
             self.term = Term::ZERO;
         }
         self.me = Some(status.me);
@@ -133,7 +133,7 @@ impl Seen {
         self.owed.clear();
     }
 
-    /// Its step is over.
+    /// Stores the status at the end of a step.
     pub(super) fn takes_note(&mut self, status: &Status<'_>) {
         self.role = status.role;
         self.term = status.term;
@@ -149,11 +149,10 @@ impl Seen {
     }
 }
 
-/// Nothing is applied that is not committed, and nothing committed that is not in the log: so for every member, whatever
-/// others tell it.
+/// Checks that `applied <= commit <= last`, which holds even if peers are Byzantine.
 ///
 /// # Panics
-/// Where it is not so.
+/// Panics if the indexes are out of order.
 pub(super) fn is_in_order(status: &Status<'_>) {
     assert!(
         status.applied <= status.commit && status.commit <= status.last.index,

@@ -71,7 +71,7 @@ fn effect(index: u64) -> Effect {
     }
 }
 
-/// An application is told that `effect` took place in generation 1.
+/// Acknowledges `effect` to an application, in generation 1.
 fn acknowledge(ledger: &mut Ledger, effect: &Effect) {
     let version = Version {
         generation: generation(1),
@@ -206,7 +206,7 @@ fn a_demotion_to_two_is_found() {
 }
 
 #[test]
-#[should_panic(expected = "has another state")]
+#[should_panic(expected = "state diverged")]
 fn states_that_differ_are_found() {
     let mut agreed = agreed();
     agreed.applied(member(1), Index(7), 5);
@@ -224,7 +224,7 @@ fn a_command_at_two_places_is_found() {
 }
 
 #[test]
-#[should_panic(expected = "behind Seal")]
+#[should_panic(expected = "after Seal")]
 fn a_command_behind_a_seal_is_found() {
     let mut agreed = agreed();
     agreed.merging.seal(seal(1, 2, 1));
@@ -253,7 +253,7 @@ fn a_seal_that_is_applied_late_does_not_count_what_came_after_its_reopening() {
 }
 
 #[test]
-#[should_panic(expected = "has applied 9 commands there")]
+#[should_panic(expected = "has applied 9 commands")]
 fn more_commands_than_a_seal_counts_are_found() {
     let mut agreed = agreed();
     agreed.merging.has_seen(9);
@@ -261,7 +261,7 @@ fn more_commands_than_a_seal_counts_are_found() {
 }
 
 #[test]
-#[should_panic(expected = "have ended for each other")]
+#[should_panic(expected = "form a cycle")]
 fn generations_that_end_for_each_other_are_found() {
     let mut ledger = Ledger::default();
     for (of, into) in [(1, 2), (2, 3), (3, 1)] {
@@ -292,7 +292,7 @@ fn lifted_seal_that_a_lagging_member_applies_forms_no_cycle() {
 }
 
 #[test]
-#[should_panic(expected = "have ended for each other")]
+#[should_panic(expected = "form a cycle")]
 fn cycle_after_a_lifted_seal_is_found() {
     ledger_with_a_lifted_seal(2);
 }
@@ -307,7 +307,7 @@ fn a_read_has_to_show_what_was_acknowledged_before_it() {
 }
 
 #[test]
-#[should_panic(expected = "and was applied as")]
+#[should_panic(expected = "but was applied as")]
 fn an_acknowledgement_of_what_was_not_applied_there_is_found() {
     let mut ledger = Ledger::default();
     ledger.agreed(generation(1)).effect(member(1), &effect(2));
@@ -315,7 +315,7 @@ fn an_acknowledgement_of_what_was_not_applied_there_is_found() {
 }
 
 #[test]
-#[should_panic(expected = "is given up or refused")]
+#[should_panic(expected = "cancelled or rejected")]
 fn a_command_that_is_applied_and_given_up_is_found() {
     let mut ledger = Ledger::default();
     ledger.agreed(generation(1)).effect(member(1), &effect(2));
@@ -323,7 +323,7 @@ fn a_command_that_is_applied_and_given_up_is_found() {
 }
 
 #[test]
-#[should_panic(expected = "was proved to be over")]
+#[should_panic(expected = "was proved to have ended")]
 fn an_acknowledgement_in_a_generation_that_is_over_is_found() {
     let mut ledger = Ledger::default();
     ledger.is_over(generation(1));

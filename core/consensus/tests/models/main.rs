@@ -1,12 +1,12 @@
-//! Protocols, reduced to states and steps. A search looks at every state that a small cluster can
-//! reach, and at every order of the steps.
+//! Model checking of the protocols. Each model reduces a protocol to states and steps, and an
+//! exhaustive search visits every state that a small cluster can reach, in every interleaving.
 //!
-//! A model says whether the rules are right, not whether the code follows them: scripts and
-//! campaigns do that. Each model also has variants that lack a rule. The search must find out what
-//! goes wrong then, or it would find nothing at all.
+//! A model verifies the rules, not the implementation, which scripts and campaigns test. Each model
+//! also has variants that omit one rule. The search must find a violation in each variant, which
+//! shows that it can detect bugs.
 //!
-//! The tests take small bounds. This command takes larger ones, and prints how many states there
-//! are:
+//! By default, the tests use small bounds. This command uses larger bounds and prints the number of
+//! states:
 //!
 //! ```console
 //! $ SMALTI_LARGE_MODELS=1 cargo test --release -p smalti-consensus --test models -- --nocapture

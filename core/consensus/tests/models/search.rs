@@ -1,11 +1,11 @@
-//! A breadth-first search through all states that a model can reach.
+//! A breadth-first search of all reachable states of a model.
 //!
-//! It finds the shortest trace to a state that breaks a rule. It also finds *stuck* states: no
-//! sequence of fair steps leads from them to a goal. A fair step is one that happens some day if
-//! nothing more fails, such as the delivery of a message. A crash is not fair.
+//! The search finds the shortest trace to a state that violates a rule. It also finds *stuck*
+//! states, from which no sequence of fair steps leads to a goal. A fair step eventually happens if
+//! nothing else fails, such as the delivery of a message. A crash is not fair.
 //!
-//! States are told apart by fingerprints of 64 bits. The probability that any two of a million
-//! states have the same one is 3 in 10^8.
+//! States are identified by 64-bit fingerprints. The probability of any collision among a million
+//! states is 3 in 10^8.
 
 use std::collections::VecDeque;
 use std::fmt::{self, Debug, Display};
@@ -16,16 +16,16 @@ pub(crate) trait Model {
     type State: Clone + Debug + Hash;
     type Action: Debug;
 
-    /// The states that a run can begin with.
+    /// Returns the initial states.
     fn starts(&self) -> Vec<Self::State>;
 
     /// Adds all steps that are possible in `state`, always in the same order.
     fn steps(&self, state: &Self::State, steps: &mut Vec<Step<Self::State, Self::Action>>);
 
-    /// The rule that `state` breaks.
+    /// Returns the rule that `state` violates, if any.
     fn broken_by(&self, state: &Self::State) -> Option<&'static str>;
 
-    /// Whether a run may end in `state`.
+    /// Returns whether a run may end in `state`.
     fn is_goal(&self, state: &Self::State) -> bool;
 }
 
@@ -33,35 +33,35 @@ pub(crate) trait Model {
 pub(crate) struct Step<S, A> {
     pub(crate) action: A,
     pub(crate) next: S,
-    /// Whether it happens some day if nothing more fails.
+    /// Whether the step eventually happens if nothing else fails.
     pub(crate) fair: bool,
 }
 
-/// What a search has found.
+/// The result of a search.
 pub(crate) struct Report {
     pub(crate) states: usize,
     pub(crate) steps: usize,
-    /// Steps on the shortest way to the last state.
+    /// The length of the shortest path to the last state that was found.
     pub(crate) depth: u32,
-    /// Whether it has looked at all states: it found no broken rule and did not reach its limit.
+    /// Whether the search visited all states, without finding a violation or reaching its limit.
     pub(crate) complete: bool,
     pub(crate) goals: usize,
     pub(crate) broken: Option<Broken>,
-    /// Number of stuck states. States that were not looked at count as goals.
+    /// The number of stuck states. Unexpanded states count as goals.
     pub(crate) stuck: usize,
     /// The shortest trace to a stuck state.
     pub(crate) stuck_trace: Option<String>,
 }
 
-/// A rule that does not hold.
+/// A violated rule.
 pub(crate) struct Broken {
     pub(crate) rule: &'static str,
-    /// The shortest trace that shows it.
+    /// The shortest trace to the violation.
     pub(crate) trace: String,
 }
 
 impl Report {
-    /// Panics unless the search was complete, no rule was broken and no state is stuck.
+    /// Panics unless the search was complete and found neither a violation nor a stuck state.
     #[track_caller]
     pub(crate) fn assert_sound(&self) {
         assert!(
@@ -93,7 +93,7 @@ impl Display for Report {
     }
 }
 
-/// Looks at the states that `model` can reach, `states_max` at most, until one breaks a rule.
+/// Explores up to `states_max` reachable states of `model`, and stops at the first violation.
 pub(crate) fn search<M: Model>(model: &M, states_max: usize) -> Report {
     let mut search = Search::new(model);
     let mut steps = Vec::new();
@@ -130,13 +130,13 @@ pub(crate) fn search<M: Model>(model: &M, states_max: usize) -> Report {
 struct Search<'a, M: Model> {
     model: &'a M,
     known: Fingerprints,
-    /// All states by their numbers.
+    /// All discovered states, indexed by number.
     found: Vec<Found>,
-    /// The states that were not looked at yet.
+    /// The states that have not been expanded yet.
     waiting: VecDeque<M::State>,
     /// Fair steps, as (to, from).
     fair: Vec<(u32, u32)>,
-    /// The first rule that was broken, and the state that breaks it.
+    /// The first violated rule, and the state that violates it.
     broken: Option<(&'static str, usize)>,
 }
 
@@ -146,12 +146,12 @@ struct Found {
     is_goal: bool,
 }
 
-/// How a state was first reached.
+/// The way in which a state was first reached.
 #[derive(Clone, Copy)]
 enum Origin {
-    /// It is the start with this number.
+    /// The initial state with this number.
     Start(usize),
-    /// By the step with this number from the state `from`.
+    /// The step with this number from the state `from`.
     Step { from: usize, number: usize },
 }
 
@@ -198,7 +198,7 @@ impl<'a, M: Model> Search<'a, M> {
         }
     }
 
-    /// For each state, whether fair steps lead to a goal, or to one that was not looked at.
+    /// Returns for each state whether fair steps lead to a goal or to an unexpanded state.
     fn reaches_goal(&mut self, expanded: usize) -> Vec<bool> {
         self.fair.sort_unstable();
         let mut reaches: Vec<bool> = self.found.iter().map(|found| found.is_goal).collect();
@@ -218,7 +218,7 @@ impl<'a, M: Model> Search<'a, M> {
         reaches
     }
 
-    /// The shortest way to the state with this number: each action with the state after it.
+    /// Formats the shortest path to a state, as each action followed by the resulting state.
     fn trace(&self, mut state: usize) -> String {
         let mut way = Vec::new();
         let start = loop {
@@ -247,7 +247,7 @@ fn index(state: usize) -> u32 {
     u32::try_from(state).expect("a search ends long before 2^32 states")
 }
 
-/// Numbers of states by their fingerprints: a table with open addressing.
+/// An open-addressing hash table that maps fingerprints to state numbers.
 struct Fingerprints {
     /// A fingerprint and the state's number. The number of an empty slot is [`EMPTY`].
     slots: Vec<(u64, u32)>,
@@ -264,7 +264,8 @@ impl Fingerprints {
         }
     }
 
-    /// The number of the state with this fingerprint, which is `new` if the state was not known.
+    /// Returns the number of the state with this fingerprint. Inserts `new` if the state is
+    /// unknown.
     fn number_of(&mut self, fingerprint: u64, new: usize) -> usize {
         let slot = self.slot(fingerprint);
         if self.slots[slot].1 != EMPTY {
@@ -278,7 +279,7 @@ impl Fingerprints {
         new
     }
 
-    /// The slot that has this fingerprint, or the empty one where it belongs.
+    /// Returns the slot that contains this fingerprint, or the empty slot in which to insert it.
     fn slot(&self, fingerprint: u64) -> usize {
         let mask = self.slots.len() - 1;
         let mut slot = fingerprint as usize & mask;
@@ -305,7 +306,7 @@ fn fingerprint(state: &impl Hash) -> u64 {
     hasher.finish()
 }
 
-/// A hash that is the same in each run, and fast without optimisation.
+/// A hasher that is deterministic, and fast in unoptimized builds.
 struct Mixer(u64);
 
 impl Mixer {
@@ -343,7 +344,7 @@ impl Hasher for Mixer {
 mod tests {
     use super::*;
 
-    /// A number that steps double or raise. From odd numbers above 3 nothing leads on.
+    /// A number that each step doubles or increments. Odd numbers above 3 have no steps.
     struct Numbers {
         forbidden: u32,
     }

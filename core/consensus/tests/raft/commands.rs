@@ -150,7 +150,7 @@ impl Interpreter {
             }
             "remove" => {
                 let [leader, gone] = words[..] else {
-                    return Err("remove takes the leader, and the voter that is gone".to_owned());
+                    return Err("remove requires the leader and the failed voter".to_owned());
                 };
                 let gone = peer(number(gone)?);
                 self.input(number(leader)?, [Input::Remove(gone)])
@@ -165,7 +165,7 @@ impl Interpreter {
             }
             "manual" | "automatic" | "create" | "confirm" => self.creation(name, &words),
             "status" | "log" | "state" | "voters" | "ready" | "disk" => self.show(name, &words),
-            _ => Err(format!("no command is called {name}")),
+            _ => Err(format!("unknown command {name}")),
         }
     }
 
@@ -208,7 +208,7 @@ impl Interpreter {
     fn configure(&mut self, words: &[&str]) -> Carried {
         let config = &mut self.config;
         for word in words {
-            let (key, value) = word.split_once('=').ok_or("key=value is expected")?;
+            let (key, value) = word.split_once('=').ok_or("expected key=value")?;
             let count = || value.parse::<u64>().map_err(|error| error.to_string());
             match key {
                 "heartbeat" => config.heartbeat_interval = time(value)?,
@@ -232,7 +232,7 @@ impl Interpreter {
                 "storage" if value == "memory" => config.storage = StorageClass::Volatile,
                 "knows" => self.knows = count()? as u16,
                 "machine" => self.machine = count()? as u8,
-                _ => return Err(format!("{word} is no such value")),
+                _ => return Err(format!("unknown setting {word}")),
             }
         }
         self.config.validate().map_err(|error| error.to_string())
@@ -417,7 +417,7 @@ impl Interpreter {
     /// Advances time on all nodes, and delivers messages.
     fn run(&mut self, words: &[&str]) -> Carried {
         self.pass(
-            words.first().ok_or("how long?")?,
+            words.first().ok_or("missing duration")?,
             &self.cluster.running(),
             true,
         )
@@ -425,7 +425,7 @@ impl Interpreter {
 
     /// Advances time without delivering messages. Only the timers of the named nodes expire.
     fn advance(&mut self, words: &[&str]) -> Carried {
-        let (duration, nodes) = words.split_first().ok_or("how long?")?;
+        let (duration, nodes) = words.split_first().ok_or("missing duration")?;
         self.pass(duration, &numbers(nodes)?, false)
     }
 
@@ -445,13 +445,13 @@ impl Interpreter {
                 }
             }
         }
-        Err("timers expire without end".to_owned())
+        Err("livelock: timers keep expiring".to_owned())
     }
 
     // ---- Calls ----
 
     fn calls(&mut self, name: &str, words: &[&str]) -> Carried {
-        let (node, rest) = words.split_first().ok_or("who?")?;
+        let (node, rest) = words.split_first().ok_or("missing node")?;
         let node = number(node)?;
         let mut inputs = Vec::new();
         for word in rest {
@@ -474,7 +474,7 @@ impl Interpreter {
 
     /// `transfer LEADER [TARGET]`
     fn transfer(&mut self, words: &[&str]) -> Carried {
-        let (node, rest) = words.split_first().ok_or("who?")?;
+        let (node, rest) = words.split_first().ok_or("missing node")?;
         let target = numbers(rest)?.first().map(|it| peer(*it));
         self.input(number(node)?, [Input::TransferLeadership(target)])
     }
@@ -504,7 +504,8 @@ impl Interpreter {
         self.input(number(node)?, [input])
     }
 
-    /// A command: its name, or after `name*len` so many bytes.
+    /// Returns the input for a command. The word is either the command itself or `name*len`, which
+    /// pads `name` to `len` bytes.
     fn execute(&mut self, word: &str) -> Input {
         let command = match word.split_once('*') {
             Some((name, len)) => {
@@ -520,12 +521,13 @@ impl Interpreter {
         Input::Execute(CallId(calls.len() as u64), command)
     }
 
-    /// Commands `x1`, `x2` and so on, each in a turn of its own, all delivered.
+    /// Executes the commands `x1`, `x2` and so on in separate turns, and delivers all messages
+    /// after each.
     fn many(&mut self, words: &[&str]) -> Carried {
         let [node, prefix, count] = words else {
-            return Err("who, what, how many?".to_owned());
+            return Err("many requires a node, a prefix and a count".to_owned());
         };
-        let count: u64 = count.parse().map_err(|_| "how many?".to_owned())?;
+        let count: u64 = count.parse().map_err(|_| "invalid count".to_owned())?;
         let node = number(node)?;
         self.cluster.hooks.detail = Detail::Nothing;
         for i in 1..=count {

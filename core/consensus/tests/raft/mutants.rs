@@ -1,4 +1,4 @@
-//! Each deliberate bug, and a script that notices it.
+//! Checks that the scripts detect deliberate bugs.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -7,7 +7,8 @@ use smalti_consensus::Config;
 
 use crate::script;
 
-/// Which script notices which bug. Those without one are left to whole runs under faults.
+/// The script that detects each bug. Bugs without a script are covered by simulations with fault
+/// injection.
 const CAUGHT: &[(Mutant, &str)] = &[
     (
         Mutant::VoteNotPersisted,
@@ -23,24 +24,24 @@ const CAUGHT: &[(Mutant, &str)] = &[
     ),
     (
         Mutant::NoBlankOnElection,
-        "election/a_dead_leader_is_replaced",
+        "election/a_crashed_leader_is_replaced",
     ),
-    (Mutant::VoteForShorterLog, "election/an_old_log_is_refused"),
+    (Mutant::VoteForShorterLog, "election/a_candidate_with_a_stale_log_is_refused"),
     (
         Mutant::ForgetVoteAtRestart,
-        "election/votes_outlive_a_restart",
+        "election/votes_survive_a_restart",
     ),
     (
         Mutant::StaleLeaderServesReads,
-        "reads/a_leader_that_is_cut_off_answers_no_read",
+        "reads/a_partitioned_leader_serves_no_read",
     ),
     (
         Mutant::ReadIndexWithoutConfirmation,
-        "reads/an_answer_older_than_the_read_confirms_nothing",
+        "reads/a_heartbeat_response_older_than_the_read_confirms_nothing",
     ),
     (
         Mutant::ReadBeforeOwnTermCommitted,
-        "reads/a_fresh_leader_answers_no_read_before_it_knows_what_is_committed",
+        "reads/a_new_leader_serves_no_read_before_its_first_commit",
     ),
     (
         Mutant::ReadBeforeApplied,
@@ -52,20 +53,20 @@ const CAUGHT: &[(Mutant, &str)] = &[
     ),
     (
         Mutant::ConfigurationInForceOnCommit,
-        "election/a_promoted_learner_votes_before_it_knows_of_it",
+        "election/a_promoted_learner_votes_before_learning_of_its_promotion",
     ),
     (Mutant::AppliedTwice, "sessions/a_duplicate_is_applied_once"),
     (
         Mutant::GapAccepted,
-        "sessions/a_lost_command_is_not_taken_for_a_duplicate",
+        "sessions/a_lost_command_is_not_mistaken_for_a_duplicate",
     ),
     (
         Mutant::SessionImplicit,
-        "sessions/a_session_that_has_ended_is_not_opened_by_its_commands",
+        "sessions/an_evicted_session_is_not_reopened_by_its_commands",
     ),
     (
         Mutant::UncommittedServed,
-        "catch_up/only_what_is_committed_is_served",
+        "catch_up/only_committed_entries_are_served",
     ),
     (
         Mutant::IncarnationIgnored,
@@ -77,19 +78,19 @@ const CAUGHT: &[(Mutant, &str)] = &[
     ),
     (
         Mutant::PromotedLearnerRefusesVote,
-        "election/a_promoted_learner_votes_before_it_knows_of_it",
+        "election/a_promoted_learner_votes_before_learning_of_its_promotion",
     ),
     (
         Mutant::LearnerNeverStands,
-        "election/a_learner_that_is_in_the_way_stands",
+        "election/a_learner_that_blocks_an_election_campaigns",
     ),
     (
         Mutant::ThreeDemotedToTwo,
-        "membership/three_with_a_silent_voter_stay_three",
+        "membership/three_with_an_unreachable_voter_stay_three",
     ),
     (
         Mutant::AbstainWhenBehind,
-        "election/a_leader_that_dies_with_an_uncommitted_tail_is_replaced",
+        "election/a_leader_that_crashes_with_an_uncommitted_tail_is_replaced",
     ),
     (
         Mutant::FailedSyncRetried,
@@ -97,7 +98,7 @@ const CAUGHT: &[(Mutant, &str)] = &[
     ),
     (
         Mutant::RunsByNumberAlone,
-        "storage/a_rolled_back_store_that_has_passed_its_former_number",
+        "storage/a_rollback_is_detected_despite_a_higher_run_number",
     ),
     (
         Mutant::VoteForRolledBack,
@@ -105,7 +106,7 @@ const CAUGHT: &[(Mutant, &str)] = &[
     ),
     (
         Mutant::SuspicionEndsWithTerm,
-        "storage/what_a_leader_has_found_out_outlives_its_term",
+        "storage/a_detected_rollback_is_remembered_across_terms",
     ),
     (Mutant::NoPreviousTermCheck, "replication/conflict"),
     (
@@ -118,7 +119,7 @@ const CAUGHT: &[(Mutant, &str)] = &[
     ),
     (
         Mutant::AppliedBehindSeal,
-        "merging/nothing_behind_a_seal_is_applied",
+        "merging/commands_after_a_seal_are_not_applied",
     ),
     (
         Mutant::ReadWhileSealed,
@@ -126,7 +127,7 @@ const CAUGHT: &[(Mutant, &str)] = &[
     ),
     (
         Mutant::SealNotRevalidated,
-        "merging/a_seal_is_judged_where_it_lies",
+        "merging/a_seal_is_evaluated_at_its_log_index",
     ),
     (
         Mutant::DurableLoserDiscarded,
@@ -170,7 +171,7 @@ const CAUGHT: &[(Mutant, &str)] = &[
     ),
     (
         Mutant::SealedForEver,
-        "merging/a_generation_that_nobody_takes_in_is_reopened",
+        "merging/a_sealed_generation_reopens_if_the_winner_fails",
     ),
     (
         Mutant::LeavesBeforeCommit,
@@ -182,45 +183,45 @@ const CAUGHT: &[(Mutant, &str)] = &[
     ),
     (
         Mutant::LeavesWithLosingState,
-        "merging/a_member_leaves_with_a_winning_state_only",
+        "merging/a_member_switches_only_with_a_winning_state",
     ),
     (
         Mutant::RecoveryWithoutProof,
         "recovery/without_proof_the_group_waits",
     ),
-    (Mutant::PromiseBroken, "recovery/a_promise_is_kept"),
+    (Mutant::PromiseBroken, "recovery/a_promise_fences_the_old_generation"),
     (
         Mutant::WordOfOthers,
-        "recovery/a_promise_that_others_do_not_know_of",
+        "recovery/a_promise_unknown_to_the_creator",
     ),
     (
         Mutant::RecoveryFromAnyLog,
-        "recovery/the_best_log_is_continued",
+        "recovery/recovery_uses_the_best_log",
     ),
     (
         Mutant::DifferencesIgnored,
-        "settings/a_node_with_another_storage_is_refused",
+        "settings/a_node_with_a_different_storage_mode_is_refused",
     ),
     (
         Mutant::RulesOfMember,
-        "settings/members_with_other_settings_apply_alike",
+        "settings/members_with_different_settings_apply_identically",
     ),
     (
         Mutant::ReaderHeard,
-        "access/a_reader_that_poses_as_a_writer_is_shut_out",
+        "access/a_reader_that_poses_as_a_writer_is_rejected",
     ),
-    (Mutant::ReaderRelays, "relaying/a_reader_passes_nothing_on"),
+    (Mutant::ReaderRelays, "relaying/a_reader_does_not_relay"),
     (
         Mutant::RecoveryUnconfirmed,
-        "recovery/two_that_recover_at_once",
+        "recovery/two_members_recover_simultaneously",
     ),
     (
         Mutant::FormerNamesNobody,
-        "recovery/who_was_away_waits_for_those_that_came_meanwhile",
+        "recovery/a_returning_member_waits_for_voters_added_in_its_absence",
     ),
     (
         Mutant::ReaderBelieved,
-        "access/a_reader_that_forges_is_not_believed",
+        "access/forged_state_from_a_reader_is_rejected",
     ),
     (
         Mutant::CreationUnconfirmed,
@@ -272,7 +273,7 @@ const CAUGHT: &[(Mutant, &str)] = &[
     ),
     (
         Mutant::SilentLeaderNotMissed,
-        "election/a_leader_that_sleeps_is_missed_at_once",
+        "election/failure_of_a_quiescent_leader_is_detected_immediately",
     ),
     (
         Mutant::CompactBeyondDurableSnapshot,
@@ -280,7 +281,7 @@ const CAUGHT: &[(Mutant, &str)] = &[
     ),
 ];
 
-/// Why a run is not what the script says; `None` where it is.
+/// Runs a script, and returns its panic or first difference. Returns `None` if it passes.
 fn noticed(name: &str, mutant: Option<Mutant>) -> Option<String> {
     let config = Config::default().with_mutant(mutant);
     let run = catch_unwind(AssertUnwindSafe(|| script::run(name, config)));

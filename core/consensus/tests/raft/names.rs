@@ -1,14 +1,14 @@
-//! Short names for what has long ones: members, lives, generations.
+//! Short names for members, incarnations and generations.
 
 use std::collections::BTreeMap;
 
 use smalti_consensus::testing::node_of;
 use smalti_consensus::{Configuration, Generation, Member, Position};
 
-/// The names that have been given so far.
+/// The names that have been assigned so far.
 #[derive(Default)]
 pub(crate) struct Names {
-    /// The lives of each node, in the order in which they began.
+    /// The incarnations of each node, in the order in which they started.
     lives: BTreeMap<usize, Vec<Member>>,
     generations: Vec<Generation>,
 }
@@ -19,7 +19,7 @@ pub(crate) fn name(node: usize) -> String {
 }
 
 impl Names {
-    /// Takes note of a life.
+    /// Registers an incarnation.
     pub(crate) fn born(&mut self, member: Member) {
         let lives = self.lives.entry(node_of(&member.peer)).or_default();
         if !lives.contains(&member) {
@@ -27,7 +27,7 @@ impl Names {
         }
     }
 
-    /// `n1` in its first life, `n1'` in its second.
+    /// Returns `n1` for the first incarnation of a node, `n1'` for the second, and so on.
     pub(crate) fn member(&self, member: &Member) -> String {
         let node = node_of(&member.peer);
         let lives = self.lives.get(&node).map_or(&[][..], Vec::as_slice);
@@ -38,7 +38,7 @@ impl Names {
         )
     }
 
-    /// Some members, in order.
+    /// Returns the names of `members`, in order.
     pub(crate) fn members<'a>(&self, members: impl IntoIterator<Item = &'a Member>) -> String {
         let names: Vec<_> = members.into_iter().map(|it| self.member(it)).collect();
         names.join(" ")
@@ -54,7 +54,7 @@ impl Names {
         }
     }
 
-    /// `X` for the first one seen, `Y` for the second.
+    /// Returns `X` for the first generation seen, `Y` for the second, and so on.
     pub(crate) fn generation(&mut self, generation: Option<&Generation>) -> String {
         let Some(generation) = generation else {
             return "-".to_owned();
@@ -70,7 +70,7 @@ impl Names {
     }
 }
 
-/// Index and term, `4@2`.
+/// Formats a position as index and term, such as `4@2`.
 pub(crate) fn position(position: Position) -> String {
     format!("{}@{}", position.index, position.term)
 }

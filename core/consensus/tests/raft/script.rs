@@ -1,4 +1,4 @@
-//! Script files: read, run, compared, and written anew on demand.
+//! Parses, runs, checks and rewrites script files.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -9,11 +9,11 @@ use smalti_consensus::Config;
 
 use crate::commands::Interpreter;
 
-/// Commands and what they must lead to.
+/// Commands and their expected trace.
 struct Block {
-    /// Comments, blank lines and commands, as they are.
+    /// The comments, blank lines and commands, verbatim.
     head: Vec<String>,
-    /// `None` at the end of a file, where no commands are left.
+    /// The expected trace, or `None` for trailing lines without commands.
     expected: Option<String>,
 }
 
@@ -21,7 +21,7 @@ fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/raft/scripts")
 }
 
-/// The names of all scripts: their subject, a slash, and what they show.
+/// Returns the names of all scripts, in the form `subject/name`.
 pub(crate) fn names() -> Vec<String> {
     let subjects = entries(&folder());
     let of_subject = |subject: PathBuf| {
@@ -64,7 +64,7 @@ fn parse(text: &str) -> Vec<Block> {
     let is_command = |line: &String| !line.is_empty() && !line.starts_with('#');
     assert!(
         !head.iter().any(is_command),
-        "commands without `----` behind them: {head:?}"
+        "commands are not followed by `----`: {head:?}"
     );
     blocks.push(Block {
         head,
@@ -73,9 +73,9 @@ fn parse(text: &str) -> Vec<Block> {
     blocks
 }
 
-/// What a run of a script led to.
+/// The result of running a script.
 pub(crate) struct Run {
-    /// The blocks whose trace is not what was expected, as differences.
+    /// A diff for each block whose trace differs from the expected one.
     pub(crate) differences: Vec<String>,
     rewritten: String,
 }
@@ -83,7 +83,8 @@ pub(crate) struct Run {
 /// Runs a script on members configured by `config`.
 ///
 /// # Panics
-/// Where a command cannot be carried out, or a rule is broken that holds whatever the script expects.
+///
+/// Panics if a command is invalid or a safety invariant is violated.
 pub(crate) fn run(name: &str, config: Config) -> Run {
     let path = folder().join(format!("{name}.txt"));
     let text = fs::read_to_string(&path).expect("the script can be read");
@@ -107,7 +108,7 @@ pub(crate) fn run(name: &str, config: Config) -> Run {
                         panic!("{place}: {error}, after\n{}", cluster.take_trace())
                     }
                     Err(broken) => {
-                        println!("{place}: a rule is broken, after\n{}", cluster.take_trace());
+                        println!("{place}: invariant violated after\n{}", cluster.take_trace());
                         resume_unwind(broken);
                     }
                 }
@@ -134,7 +135,7 @@ pub(crate) fn run(name: &str, config: Config) -> Run {
     run
 }
 
-/// What is in one text alone: lines between the first and the last that differ.
+/// Returns a diff of the lines from the first to the last difference.
 fn difference(expected: &str, actual: &str) -> String {
     let expected: Vec<_> = expected.lines().collect();
     let actual: Vec<_> = actual.lines().collect();
@@ -151,14 +152,14 @@ fn difference(expected: &str, actual: &str) -> String {
     ];
     for (sign, lines) in sides {
         for line in lines {
-            writeln!(text, "{sign} {line}").expect("a string takes everything");
+            writeln!(text, "{sign} {line}").expect("writing to a string cannot fail");
         }
     }
     text
 }
 
-/// Fails where the trace of a script is not the expected one; writes the present one into the file where the
-/// environment says so.
+/// Fails if a script's trace differs from the expected one. Rewrites the file instead if
+/// `SMALTI_REWRITE` is set.
 pub(crate) fn check(name: &str) {
     let run = run(name, Config::default());
     if std::env::var_os("SMALTI_REWRITE").is_some() {
@@ -167,7 +168,7 @@ pub(crate) fn check(name: &str) {
     } else {
         assert!(
             run.differences.is_empty(),
-            "the trace is another (`-` expected, `+` found):\n{}",
+            "the trace differs (`-` expected, `+` found):\n{}",
             run.differences.join("\n")
         );
     }

@@ -1,4 +1,4 @@
-//! Messages, entries, writes and events as short lines.
+//! Formats messages, entries, writes and events as short lines.
 
 use smalti_consensus::group::GroupMachine;
 use smalti_consensus::testing::{List, node_of};
@@ -10,7 +10,7 @@ use smalti_consensus::{
 
 use crate::names::{Names, name, position};
 
-/// What a rule or a command calls the kind of a message.
+/// Returns the name by which script commands refer to this kind of message.
 pub(crate) const fn kind(message: &Message) -> &'static str {
     match message {
         Message::Hello(_) => "hello",
@@ -60,7 +60,7 @@ pub(crate) const fn kind(message: &Message) -> &'static str {
     }
 }
 
-/// All kinds, for whoever reads commands.
+/// The message kinds that the command parser accepts.
 pub(crate) const KINDS: [&str; 32] = [
     "sleep",
     "certificate",
@@ -101,7 +101,7 @@ impl Names {
         member.map_or_else(|| "nobody".to_owned(), |member| self.member(member))
     }
 
-    /// A message.
+    /// Formats a message.
     pub(crate) fn message(&mut self, message: &Message) -> String {
         let kind = kind(message);
         match message {
@@ -247,9 +247,9 @@ impl Names {
                 format!("last {last} commit {commit}{lacks} names {named}")
             },
         );
-        let goes_on = if remains.goes_on { ", goes on" } else { "" };
+        let goes_on = if remains.goes_on { ", has a leader" } else { "" };
         let gone_over = if remains.has_gone_over {
-            ", has gone over"
+            ", has switched"
         } else {
             ""
         };
@@ -309,7 +309,7 @@ impl Names {
         )
     }
 
-    /// Entries: all of them where they are few.
+    /// Formats entries, abbreviating long lists.
     pub(crate) fn entries(&mut self, entries: &[Entry]) -> String {
         const FEW: usize = 8;
         match entries {
@@ -325,7 +325,7 @@ impl Names {
         }
     }
 
-    /// An entry.
+    /// Formats an entry.
     pub(crate) fn entry(&mut self, entry: &Entry) -> String {
         let payload = match &entry.payload {
             Payload::Genesis(genesis) => {
@@ -355,7 +355,7 @@ impl Names {
         format!("{} {payload}", position(entry.position()))
     }
 
-    /// A write.
+    /// Formats a write.
     pub(crate) fn write(&mut self, write: &Write) -> String {
         let mut parts = Vec::new();
         if write.reset {
@@ -388,7 +388,7 @@ impl Names {
         parts.join(", ")
     }
 
-    /// An event.
+    /// Formats an event.
     pub(crate) fn event(&mut self, event: &Event) -> String {
         match event {
             Event::Joined(generation) => format!("joins {}", self.generation(Some(generation))),
@@ -436,7 +436,7 @@ impl Names {
                 } = &**stalled;
                 let generation = self.generation(Some(generation));
                 format!(
-                    "stands still in {generation}, waits for {}",
+                    "has lost quorum in {generation}, waits for {}",
                     self.members(missing)
                 )
             }
@@ -470,7 +470,7 @@ impl Names {
         }
     }
 
-    /// How a call ended.
+    /// Formats the outcome of a call.
     pub(crate) fn outcome(&mut self, outcome: &Outcome) -> String {
         match outcome {
             Outcome::Applied(version, outputs) => format!(
@@ -480,7 +480,7 @@ impl Names {
                 text(&outputs.get(0).unwrap_or_default())
             ),
             Outcome::OutputLost { .. } => "applied, output lost".to_owned(),
-            Outcome::GivenUp => "given up".to_owned(),
+            Outcome::GivenUp => "cancelled".to_owned(),
             Outcome::Rejected(Rejection::Conflict(_)) => "rejected: conflict".to_owned(),
             Outcome::Rejected(rejection) => format!("rejected: {rejection}"),
             Outcome::Unknown => "unknown".to_owned(),
@@ -492,7 +492,7 @@ impl Names {
         }
     }
 
-    /// Where a member stands.
+    /// Formats the status of a member.
     pub(crate) fn status(&mut self, status: &Status<'_>) -> String {
         let generation = self.generation(status.generation.as_ref());
         let phase = match status.phase {
@@ -561,7 +561,7 @@ fn commands<'a>(commands: impl Iterator<Item = Option<&'a [u8]>>) -> String {
     }
 }
 
-/// Bytes that are text.
+/// Formats bytes as a string, abbreviating long values.
 pub(crate) fn text(bytes: &[u8]) -> String {
     const SHOWN: usize = 24;
     let text = String::from_utf8_lossy(bytes);
@@ -571,7 +571,7 @@ pub(crate) fn text(bytes: &[u8]) -> String {
     text.into_owned()
 }
 
-/// What a member has applied.
+/// Formats the commands that a member has applied.
 pub(crate) fn list(raft: &GroupMachine<List>) -> String {
     const SHOWN: usize = 12;
     let commands = raft.state().commands().iter();

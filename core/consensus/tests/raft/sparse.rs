@@ -1,5 +1,5 @@
-//! Random runs in which few members are connected to each other: what scripts check of safety holds in all of them, and in the end
-//! every member writes and reads, with one member at most between it and the leader.
+//! Randomized tests on sparse topologies. The safety invariants must always hold. At the end, every
+//! member must be able to write and read, with at most one relay between it and the leader.
 
 use std::fmt::Write as _;
 
@@ -12,17 +12,18 @@ use crate::commands::Interpreter;
 
 const NODES: u64 = 5;
 const RUNS: u64 = 40;
-/// Commands of one run before it is left in peace.
+/// The number of random steps before the faults stop.
 const STEPS: u32 = 60;
 
-/// The members in any order, and the places between which there is no connection: a ring, or two halves with one in common.
+/// The disconnected pairs of a shuffled member list. They leave a ring, or two halves that share
+/// one member.
 const RING: &[(usize, usize)] = &[(0, 2), (0, 3), (1, 3), (1, 4), (2, 4)];
 const BRIDGE: &[(usize, usize)] = &[(0, 3), (0, 4), (1, 3), (1, 4)];
 
 struct Run {
     cluster: Interpreter,
     rng: ChaCha8Rng,
-    /// What was done, to be read where it fails.
+    /// The executed commands, which are printed on failure.
     script: String,
 }
 
@@ -35,13 +36,14 @@ impl Run {
         1 + self.below(NODES)
     }
 
-    /// Whether the command could be carried out: there may be nothing to deliver, or nobody to ask.
+    /// Runs a command, and returns whether it was valid. For example, there may be no message to
+    /// deliver, or the node may be down.
     fn command(&mut self, line: &str) -> bool {
-        writeln!(self.script, "{line}").expect("a string takes everything");
+        writeln!(self.script, "{line}").expect("writing to a string cannot fail");
         self.cluster.command(line).is_ok()
     }
 
-    /// Connects all but the pairs of a ring or of two halves, in an order that is drawn.
+    /// Connects the members in a random order, as a ring or as two bridged halves.
     fn thin_out(&mut self) {
         let mut left: Vec<u64> = (1..=NODES).collect();
         let mut order = Vec::new();
@@ -88,7 +90,7 @@ impl Run {
         };
     }
 
-    /// What the members show for a command.
+    /// Runs a command and returns its trace.
     fn shown(&mut self, line: &str) -> String {
         self.cluster.take_trace();
         assert!(self.command(line), "{line}, after\n{}", self.script);
@@ -132,7 +134,7 @@ fn all_members_go_on_after_any_trouble() {
                 );
             }
         }
-        // Nobody takes the leader's place from then on.
+        // The leader remains stable from now on.
         let changes = run.shown("run 30s");
         assert_eq!(changes, "ok\n", "seed {seed}, after\n{}", run.script);
     }

@@ -1,4 +1,4 @@
-//! The words of a command.
+//! Parses the arguments of script commands.
 
 use smalti_base::time::Duration;
 
@@ -6,7 +6,7 @@ use smalti_base::time::Duration;
 pub(crate) fn number(word: &str) -> Result<usize, String> {
     let number = word.strip_prefix('n').and_then(|it| it.parse::<u8>().ok());
     let number = number.and_then(|it| usize::from(it).checked_sub(1));
-    number.ok_or_else(|| format!("{word} is no member"))
+    number.ok_or_else(|| format!("{word} is not a node name"))
 }
 
 /// Parses the names of nodes, skipping `key=value` options.
@@ -15,19 +15,19 @@ pub(crate) fn numbers(words: &[&str]) -> Result<Vec<usize>, String> {
     names.map(|word| number(word)).collect()
 }
 
-/// The number behind `key=`, where there is one.
+/// Parses the number after `key=`, if that option is present.
 pub(crate) fn value(words: &[&str], key: &str) -> Result<Option<usize>, String> {
     let values = words.iter().filter_map(|word| word.split_once('='));
     let mut values = values.filter(|(of, _)| *of == key);
     let value = values.next().map(|(_, value)| value.parse());
-    value.transpose().map_err(|_| format!("{key} is no number"))
+    value.transpose().map_err(|_| format!("{key} is not a number"))
 }
 
-/// A time, `250ms` or `3s`.
+/// Parses a duration, such as `250ms` or `3s`.
 pub(crate) fn time(word: &str) -> Result<Duration, String> {
     let millis = word.strip_suffix("ms").map(|it| (it, 1));
     let time = millis.or_else(|| word.strip_suffix('s').map(|it| (it, 1_000)));
-    let (count, unit) = time.ok_or_else(|| format!("{word} is no time"))?;
-    let count: u64 = count.parse().map_err(|_| format!("{word} is no time"))?;
+    let (count, unit) = time.ok_or_else(|| format!("{word} is not a duration"))?;
+    let count: u64 = count.parse().map_err(|_| format!("{word} is not a duration"))?;
     Ok(Duration::from_millis(count * unit))
 }

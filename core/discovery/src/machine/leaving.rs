@@ -1,4 +1,4 @@
-//! How a node takes leave.
+//! Graceful departure from the network.
 
 use std::collections::VecDeque;
 
@@ -12,13 +12,14 @@ use super::super::overlay::views::Change;
 use super::super::sync::{Ended, OUTGOING_MAX};
 use super::Discovery;
 
-/// How long a node that has no neighbour at the moment looks for one to tell that it leaves.
+/// How long a leaving node searches for a neighbour that can receive its leave message.
 const ALONE_MAX: Duration = Duration::from_secs(2);
 
-/// So many are asked at once, since some may not answer.
+/// The number of peers that are dialled concurrently, because some may not respond.
 const ASKED_AT_ONCE: usize = 3;
 
-/// How long it stays with the one that it has found. Where it loses its place again meanwhile, what it has said may be lost too.
+/// How long a leaving node remains connected to a neighbour. If the neighbour evicts the node
+/// during this time, the leave message may be lost.
 const STAY: Duration = Duration::from_millis(250);
 
 /// After this time, a first contact is connected to the overlay and receives its broadcasts.
@@ -48,13 +49,13 @@ impl FirstContacts {
 /// A departure that waits until other nodes have received the leave message.
 pub(super) struct Leaving {
     request: RequestId,
-    /// Nobody is looked for any longer after this instant.
+    /// The deadline of the search for a neighbour.
     until: Instant,
-    /// Somebody has been told, and will have heard by then.
+    /// The time by which a neighbour is assumed to have received the leave message.
     heard_at: Instant,
     /// The number of open sync sessions that deliver the leave message to first contacts.
     notifications: usize,
-    /// When these sessions are abandoned.
+    /// The deadline of these sessions.
     notifications_until: Instant,
 }
 
@@ -68,22 +69,24 @@ impl Leaving {
 }
 
 impl Discovery {
-    /// Whether this node has left, or is about to.
+    /// Returns whether this node has left or is leaving.
     pub(super) const fn leaves(&self) -> bool {
         self.has_left || self.leaving.is_some()
     }
 
-    /// When [`go_on_leaving`](Self::go_on_leaving) has something to do.
+    /// Returns the next deadline of [`go_on_leaving`](Self::go_on_leaving).
     pub(super) fn leaves_at(&self) -> Instant {
         let leaving = self.leaving.as_ref();
         leaving.map_or(Instant::FAR_FUTURE, Leaving::ends_at)
     }
 
-    /// Tells every neighbour that this node leaves, and ends.
+    /// Sends the leave message to every neighbour and stops the node.
     ///
-    /// A node that has just joined may be without neighbours for a moment, since others take its place. Those who have heard
-    /// of it would count it for as long as a silent peer: so it tells the next neighbour first. A single neighbour may be about to give
-    /// its place away, and not hear it any more: so the node waits until that one has heard it, which takes a round trip.
+    /// A node that has just joined may briefly have no neighbours, because other nodes displace it.
+    /// Peers that have its entry would list it for as long as a crashed peer, so the node first
+    /// finds a neighbour to notify. A single neighbour may be about to evict the node and miss the
+    /// message, so in that case the node waits for one round trip until the message has been
+    /// received.
     pub(super) fn leave(&mut self, now: Instant, request: RequestId) {
         self.own.depart(self.records.wall(now));
         self.records.put_own(now, self.own.entry().clone());
@@ -152,8 +155,10 @@ impl Discovery {
         }
     }
 
-    /// The link with `peer` has ended. A neighbour that hears that this node leaves closes it; one that only needs its place for
-    /// another says so first, and is a neighbour no more by now.
+    /// Handles the loss of the link to `peer`, which acknowledges the leave message.
+    ///
+    /// A neighbour closes the link when it receives the leave message. A neighbour that only evicts
+    /// this node sends `Disconnect` first, and is no longer in the active view at this point.
     pub(super) fn note_heard(&mut self, now: Instant, peer: &PeerId) {
         if let Some(leaving) = &mut self.leaving
             && self.views.is_active(peer)
@@ -162,7 +167,8 @@ impl Discovery {
         }
     }
 
-    /// Ends once somebody has heard that this node leaves, or nobody is looked for any longer. Each new neighbour is told.
+    /// Completes the departure once a neighbour has received the leave message or the search has
+    /// timed out. Each new neighbour is sent the message.
     pub(super) fn go_on_leaving(&mut self, now: Instant) {
         let Some(leaving) = &mut self.leaving else {
             return;

@@ -1,9 +1,11 @@
-//! Epidemic broadcast trees: Leitão, Pereira, Rodrigues, "Epidemic Broadcast Trees" (Plumtree), 2007.
+//! Epidemic broadcast trees: Leitão, Pereira, Rodrigues, "Epidemic Broadcast Trees" (Plumtree),
+//! 2007.
 //!
-//! An entry is pushed over the links of a tree and announced over the others; an announced entry that does
-//! not come is asked for, which mends the tree. What is special here: the store of messages is the
-//! catalog. A message is named by its peer and version, only the newest of a peer matters, and asking for
-//! one is answered with the present one, so nothing is cached.
+//! An entry is pushed eagerly on the links of a tree and announced lazily on all other links. If an
+//! announced entry does not arrive, the node requests it, which repairs the tree. Unlike in the
+//! paper, the catalog serves as the message store. A message is identified by its peer and version,
+//! only a peer's newest entry matters, and a request is served with the current entry, so no cache
+//! is needed.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,26 +16,27 @@ use super::super::entry::{EntryVersion, VerifiedEntry};
 use super::super::io::Output;
 use super::super::messages::{Aged, EntryId, LIST_MAX, MESSAGE_BYTES_AIM, Message};
 
-/// How long announcements are gathered where a peer only repeats itself: a repetition that the tree has lost
-/// is not missed so soon.
+/// The batching delay for announcements of renewals. A renewal that the tree has lost is not
+/// urgent.
 const LAZY_INTERVAL: Duration = Duration::from_secs(2);
-/// How long they are gathered where a peer is new, has gone or has changed.
+/// The batching delay for announcements of new, departed or changed peers.
 const URGENT_INTERVAL: Duration = Duration::from_millis(100);
-/// How long an announced entry may take to come by itself.
+/// How long to wait for an announced entry before requesting it.
 const GRAFT_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long an entry that was asked for may take before another neighbour is asked.
+/// How long to wait for a requested entry before requesting it from another neighbour.
 const GRAFT_RETRY: Duration = Duration::from_secs(1);
-/// The most entries waited for; what exceeds them is left to synchronisation.
+/// The maximum number of missing entries that are tracked. Catalog sync recovers any others.
 const MISSING_MAX: usize = 4_096;
-/// The most neighbours remembered to have a missing entry.
+/// The maximum number of neighbours that are recorded as sources of one missing entry.
 const HOLDERS_MAX: usize = 8;
 
 pub(in super::super) struct Broadcast {
     neighbours: Vec<Neighbour>,
     lazy_at: Instant,
-    /// Entries that were announced and have not come.
+    /// The entries that were announced but have not arrived.
     missing: BTreeMap<PeerId, Missing>,
-    /// When to ask for them, in order: at most one place for each missing entry and timeout.
+    /// The deadlines for requesting missing entries, in order. There is at most one item per
+    /// missing entry and timeout.
     asking: VecDeque<(Instant, PeerId)>,
     retrying: VecDeque<(Instant, PeerId)>,
     flush: bool,
@@ -72,7 +75,7 @@ impl Broadcast {
             .find(|neighbour| neighbour.id == *peer)
     }
 
-    /// A new link starts in the tree; the first duplicate over it takes it out.
+    /// Adds a neighbour. Its link is part of the tree until it delivers a duplicate.
     pub(in super::super) fn neighbour_up(&mut self, peer: PeerId) {
         if self.neighbour(&peer).is_none() {
             self.neighbours.push(Neighbour {
@@ -90,8 +93,8 @@ impl Broadcast {
         self.neighbours.retain(|neighbour| neighbour.id != *peer);
     }
 
-    /// Passes on an entry that is new here: pushes it along the tree, announces it beside the tree,
-    /// the sooner if it is urgent.
+    /// Forwards a new entry by pushing it on tree links and announcing it on the other links.
+    /// Urgent entries are announced sooner.
     pub(in super::super) fn push(
         &mut self,
         now: Instant,
@@ -112,7 +115,7 @@ impl Broadcast {
             };
         for neighbour in &mut self.neighbours {
             if Some(&neighbour.id) == from {
-                // It pushes, so to it the link is part of the tree.
+                // The sender pushed the entry, so it considers the link part of the tree.
                 neighbour.eager = true;
             } else if neighbour.eager {
                 neighbour.outbox.push(record.clone());
@@ -125,7 +128,7 @@ impl Broadcast {
         }
     }
 
-    /// Makes known an entry that came from beside the overlay and that neighbours may well have.
+    /// Announces an entry that arrived outside the overlay and that neighbours probably have.
     pub(in super::super) fn announce(
         &mut self,
         now: Instant,
@@ -146,7 +149,7 @@ impl Broadcast {
         }
     }
 
-    /// Pushes to everyone, tree or not: what must not wait for a repair.
+    /// Pushes `record` to all neighbours, for entries that cannot wait for a tree repair.
     pub(in super::super) fn push_to_all(&mut self, record: &Aged<VerifiedEntry>) {
         for neighbour in &mut self.neighbours {
             neighbour.outbox.push(record.clone());
@@ -173,7 +176,7 @@ impl Broadcast {
         }
     }
 
-    /// `from` has pushed what was here already: the link closes a cycle.
+    /// Prunes the link to `from`, which has delivered a duplicate and therefore closes a cycle.
     pub(in super::super) fn duplicate(&mut self, from: &PeerId) {
         if let Some(neighbour) = self.neighbour(from) {
             neighbour.eager = false;
@@ -194,7 +197,8 @@ impl Broadcast {
         }
     }
 
-    /// `from` has announced `entries`; `is_news` tells where this node has nothing as new.
+    /// Handles an announcement by `from`. `is_news` returns whether an entry may be newer than the
+    /// local one.
     pub(in super::super) fn announced(
         &mut self,
         now: Instant,
@@ -205,7 +209,7 @@ impl Broadcast {
         let Some(neighbour) = self.neighbour(from) else {
             return;
         };
-        // It need not be told what it has just told. Lists are sent in descending order.
+        // Do not announce these entries back to the sender. Lists are sent in descending order.
         neighbour
             .announced
             .retain(|mine| entries.binary_search_by(|theirs| mine.cmp(theirs)).is_err());
@@ -243,7 +247,7 @@ impl Broadcast {
         }
     }
 
-    /// When [`handle_timeout`](Self::handle_timeout) has something to do, and why.
+    /// Returns the next deadline of [`handle_timeout`](Self::handle_timeout) and its reason.
     pub(in super::super) fn deadline(&self) -> (Instant, &'static str) {
         let asking = self
             .asking
@@ -283,7 +287,7 @@ impl Broadcast {
         self.missing.remove(&peer);
     }
 
-    /// Sends what has gathered: one message for each neighbour as a rule.
+    /// Sends the queued messages, usually one per neighbour.
     pub(in super::super) fn flush(&mut self, now: Instant, outputs: &mut VecDeque<Output>) {
         if !std::mem::take(&mut self.flush) {
             return;
@@ -333,25 +337,25 @@ impl Broadcast {
     }
 
     pub(in super::super) fn check_invariants(&self) {
-        assert!(!self.flush, "something was not sent at the end of a step");
+        assert!(!self.flush, "queued messages were not flushed at the end of a step");
         assert!(
             self.missing.len() <= MISSING_MAX,
-            "too many entries are waited for"
+            "too many missing entries"
         );
         for neighbour in &self.neighbours {
-            assert!(neighbour.outbox.is_empty(), "an outbox was not sent");
+            assert!(neighbour.outbox.is_empty(), "an outbox was not flushed");
             assert!(
                 neighbour.announced.len() < LIST_MAX,
-                "too many announcements wait"
+                "too many queued announcements"
             );
             assert!(
                 neighbour.announced.is_empty() || self.lazy_at < Instant::FAR_FUTURE,
-                "announcements wait for no timer"
+                "announcements are queued without a timer"
             );
         }
         assert!(
             self.missing.len() <= self.asking.len() + self.retrying.len(),
-            "a missing entry is never asked for"
+            "a missing entry has no graft deadline"
         );
     }
 }
@@ -361,7 +365,7 @@ fn pop_due(queue: &mut VecDeque<(Instant, PeerId)>, now: Instant) -> Option<(Ins
     queue.pop_front()
 }
 
-/// The records in lists that fit a message each.
+/// Splits `records` into batches that each fit into one message.
 pub(in super::super) fn split(
     records: Vec<Aged<VerifiedEntry>>,
 ) -> impl Iterator<Item = Vec<Aged<VerifiedEntry>>> {
@@ -380,7 +384,7 @@ pub(in super::super) fn split(
     })
 }
 
-/// Bytes of the record in a message, with its age.
+/// Returns the encoded size of `record` including its age, in bytes.
 pub(in super::super) fn record_len(record: &Aged<VerifiedEntry>) -> usize {
     record.entry.wire_len() + 5
 }

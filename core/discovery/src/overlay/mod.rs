@@ -1,4 +1,4 @@
-//! The overlay: who is whose neighbour, and how entries spread among neighbours.
+//! The gossip overlay: neighbour selection (HyParView) and broadcast (Plumtree).
 
 pub(super) mod broadcast;
 pub(super) mod seeds;

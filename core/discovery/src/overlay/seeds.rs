@@ -1,9 +1,10 @@
-//! Peers that a node comes back to: those it was told to join through, those that it knew when it last ran, and
-//! those that it has lost.
+//! The peers that a node redials: bootstrap peers, peers from its previous run, and lost
+//! neighbours.
 //!
-//! Bootstrap peers are dialled every few seconds while nothing is heard of them, for as long as the node runs.
-//! Neighbours that went away without taking leave are dialled in turn until they are heard of again, so that
-//! the halves of a network that was cut in two find each other even after they have purged each other's entries.
+//! A bootstrap peer is dialled every few seconds whenever it has no fresh entry, for as long as the
+//! node runs. Neighbours that disconnected without a leave message are dialled round-robin until
+//! they renew their entries. This lets the two sides of a partition reconnect even after they have
+//! purged each other's entries.
 
 use std::collections::VecDeque;
 
@@ -16,31 +17,31 @@ use super::super::config::Config;
 use super::super::context::Context;
 use super::super::entry::EntryVersion;
 
-/// The most peers to join through: bootstrap peers, remembered ones, and as many that were dialled by hand.
+/// The maximum number of seeds: 64 each for bootstrap, remembered and manually dialled peers.
 const SEEDS_MAX: usize = 192;
-/// The most lost peers remembered, the oldest forgotten first.
+/// The maximum number of lost peers that are tracked. The oldest is evicted first.
 const LOST_MAX: usize = 64;
-/// Time before the second attempt at a peer; it doubles with each failure.
+/// The initial redial backoff, which doubles after each failure.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
-/// Longest time between two attempts at a bootstrap peer, on average: 4.5 s with all jitter. Where a whole
-/// network restarts, its nodes find each other no sooner than they dial.
+/// The maximum mean backoff for a bootstrap peer, or 4.5 s with the maximum jitter. After a restart
+/// of the whole network, this interval bounds how fast the nodes find each other.
 const BOOTSTRAP_BACKOFF_MAX: Duration = Duration::from_secs(3);
-/// Longest time between two attempts at a peer that was dialled by hand.
+/// The maximum backoff for a manually dialled peer.
 const DIAL_BACKOFF_MAX: Duration = Duration::from_secs(30);
-/// Longest time between two attempts at a peer that was lost, or is remembered.
+/// The maximum backoff for a lost or remembered peer.
 const LOST_BACKOFF_MAX: Duration = Duration::from_secs(600);
-/// How often it is looked whether a bootstrap peer is still there.
+/// The interval at which the presence of a bootstrap peer is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// A peer whose entry is younger than this may be there, whatever this node's own interval: peers with default settings
-/// renew theirs twice within it.
+/// The minimum age up to which an entry counts as fresh, regardless of this node's announce
+/// interval. Peers with the default settings renew their entries twice in this time.
 const HEARD_WITHIN_MIN: Duration = Duration::from_secs(45);
-/// Attempts at a peer that was dialled by hand.
+/// The number of attempts for a manually dialled peer.
 const DIAL_ATTEMPTS: u32 = 8;
-/// Peers joined through at once.
+/// The maximum number of seeds that are dialled at the same time.
 const AT_ONCE_MAX: usize = 3;
 
 pub(in super::super) struct Seeds {
-    /// A peer is there whose entry is no older than this.
+    /// The age up to which an entry indicates that its peer is alive.
     heard_within: Duration,
     seeds: Vec<Seed>,
     seeds_at: Instant,
@@ -49,35 +50,38 @@ pub(in super::super) struct Seeds {
 }
 
 struct Seed {
-    /// Where to try. The id stands for whoever answers where the bootstrap peer was given without one.
+    /// The address to dial. For a bootstrap peer without an id, the id is a placeholder.
     address: PeerAddr,
-    /// The peer that has answered last, in that case. The next time it may be another.
+    /// The peer that last responded to the placeholder id. Another peer may respond next time.
     answered: Option<PeerId>,
     next_at: Instant,
-    /// When the next attempt may begin, should the present one fail.
+    /// The earliest time of the next attempt if the current one fails.
     retry_at: Instant,
     backoff: Duration,
     until: Until,
-    /// The peer's entry when it was last lost as a neighbour: only a newer one shows that it is there.
+    /// The version of the peer's entry when it was last lost as a neighbour. Only a newer entry
+    /// indicates that the peer is alive.
     lost: Option<EntryVersion>,
 }
 
-/// For how long a peer is dialled.
+/// The condition under which a seed is no longer dialled.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Until {
-    /// For ever, whenever nothing is heard of it: it is a bootstrap peer.
+    /// A bootstrap peer, which is dialled whenever it has no fresh entry.
     Ever,
-    /// Until it is a neighbour or so many more attempts have failed: it was dialled by hand.
+    /// A manually dialled peer, which is dialled until it is a neighbour or this many attempts have
+    /// failed.
     Attempts(u32),
-    /// Until it is heard of: it is remembered from the node's last run.
+    /// A peer from the previous run, which is dialled until it has a fresh entry.
     Heard,
-    /// No longer.
+    /// A seed that is about to be removed.
     Now,
 }
 
 struct Lost {
     address: PeerAddr,
-    /// The peer's entry when it was lost: a newer one shows that it can be heard of.
+    /// The version of the peer's entry when it was lost. A newer entry shows that the peer is
+    /// reachable.
     version: Option<EntryVersion>,
     next_at: Instant,
     backoff: Duration,
@@ -107,7 +111,7 @@ impl Seeds {
         seeds
     }
 
-    /// Joins through `address` too, soon.
+    /// Adds a manually dialled peer, which is due immediately.
     pub(super) fn dial(&mut self, now: Instant, address: PeerAddr) {
         self.add_seed(now, address, Until::Attempts(DIAL_ATTEMPTS));
     }
@@ -153,7 +157,7 @@ impl Seeds {
         }
     }
 
-    /// `peer` has become a neighbour.
+    /// Records that `peer` has become a neighbour.
     pub(super) fn reached(&mut self, peer: &PeerId) {
         self.seeds
             .retain(|seed| seed.until == Until::Ever || seed.address.id != *peer);
@@ -166,7 +170,7 @@ impl Seeds {
         self.forget(peer);
     }
 
-    /// `peer` answers where whoever does was dialled.
+    /// Records that `peer` has responded to the dial of a placeholder id.
     pub(super) fn answered(&mut self, stand_in: &PeerId, peer: PeerId) {
         let mut seeds = self.seeds.iter_mut();
         if let Some(seed) = seeds.find(|seed| seed.address.id == *stand_in) {
@@ -174,7 +178,7 @@ impl Seeds {
         }
     }
 
-    /// The dial of `peer` has failed.
+    /// Records that the dial of `peer` has failed.
     pub(super) fn failed(&mut self, now: Instant, peer: &PeerId) {
         if let Some(seed) = self.seeds.iter_mut().find(|seed| seed.address.id == *peer) {
             seed.next_at = seed.retry_at.max(now);
@@ -182,14 +186,16 @@ impl Seeds {
         }
     }
 
-    /// `peer` has taken leave. A bootstrap peer is awaited: it may be about to restart.
+    /// Records that `peer` has left. A bootstrap peer is redialled, because it may be restarting.
     pub(super) fn departed(&mut self, ctx: &mut Context<'_>, peer: &PeerId) {
         self.forget(peer);
         self.dial_soon(ctx, peer);
     }
 
-    /// Dials `peer` in about a second where it is a bootstrap peer; the result tells whether it is one that was given with
-    /// its id. Another may answer in the place of one that was not.
+    /// Schedules a dial in about one second if `peer` is a bootstrap peer.
+    ///
+    /// Returns `true` only if the bootstrap peer was configured with its id. Otherwise, a different
+    /// peer may respond at its address.
     fn dial_soon(&mut self, ctx: &mut Context<'_>, peer: &PeerId) -> bool {
         let mut seeds = self.seeds.iter_mut();
         let Some(seed) = seeds.find(|seed| seed.peer() == peer && seed.until == Until::Ever) else {
@@ -201,7 +207,7 @@ impl Seeds {
         seed.answered.is_none()
     }
 
-    /// A neighbour went away without taking leave.
+    /// Records that a neighbour has disconnected without a leave message.
     pub(super) fn lost(&mut self, ctx: &mut Context<'_>, address: PeerAddr) {
         self.forget(&address.id);
         if self.dial_soon(ctx, &address.id) {
@@ -221,7 +227,7 @@ impl Seeds {
         self.lost_at = self.lost_at.min(next_at);
     }
 
-    /// A lost peer need not be looked for any longer.
+    /// Stops redialling a lost peer.
     pub(super) fn forget(&mut self, peer: &PeerId) {
         self.lost.retain(|lost| lost.address.id != *peer);
     }
@@ -230,7 +236,8 @@ impl Seeds {
         (self.seeds_at, "bootstrap").min((self.lost_at, "lost"))
     }
 
-    /// The peers to join through now, given who is linked, and whether those count that are being dialled.
+    /// Returns the seeds to dial now. The second argument of `is_linked` specifies whether a dial
+    /// in progress counts as a link.
     pub(super) fn due_seeds(
         &mut self,
         ctx: &mut Context<'_>,
@@ -256,7 +263,8 @@ impl Seeds {
                 seed.until = Until::Now;
                 continue;
             }
-            // The peer that has answered at an address before may be gone for good: a dial of it keeps nobody from dialling the address.
+            // The peer that previously responded at this address may have been removed permanently,
+            // so dialling that peer must not prevent dialling the address.
             let counts_dials = seed.answered.is_none();
             if is_linked(seed.peer(), counts_dials) || is_present || due.len() == AT_ONCE_MAX {
                 let wait = if due.len() == AT_ONCE_MAX {
@@ -289,7 +297,7 @@ impl Seeds {
         due
     }
 
-    /// The lost peer to look for now, if any: one at a time.
+    /// Returns the next lost peer to dial, if one is due.
     pub(super) fn due_lost(&mut self, ctx: &mut Context<'_>) -> Option<PeerAddr> {
         if self.lost_at > ctx.now {
             return None;
@@ -311,7 +319,8 @@ impl Seeds {
             });
         self.lost_at = earliest(self.lost.iter().map(|lost| lost.next_at));
         if self.lost_at < Instant::FAR_FUTURE {
-            // One at a time: a network of which half is gone is not to be busy with dialling it.
+            // Dial one peer at a time, so that losing half of the network does not cause a dial
+            // storm.
             self.lost_at = self.lost_at.max(ctx.now + BACKOFF_MIN);
         }
         due
@@ -330,7 +339,7 @@ impl Seed {
         self.answered.as_ref().unwrap_or(&self.address.id)
     }
 
-    /// Where to try: what the peer has said last, and what was given.
+    /// Returns the addresses from the peer's latest entry combined with the configured addresses.
     fn address_now(&self, ctx: &Context<'_>) -> PeerAddr {
         let Some(mut address) = ctx.records.address_of(&self.address.id) else {
             return self.address.clone();

@@ -1,9 +1,9 @@
-//! Partial views: Leitão, Pereira, Rodrigues, "HyParView: A Membership Protocol for Reliable Gossip-Based
-//! Broadcast", 2007.
+//! Partial views: Leitão, Pereira, Rodrigues, "HyParView: A Membership Protocol for Reliable
+//! Gossip-Based Broadcast", 2007.
 //!
-//! Each node has a few neighbours (the active view), both ways, each with a link that is up; and knows some
-//! others to replace them with (the passive view). Where the paper opens a connection for an answer, ours
-//! goes back along the way that the question came, so that no connection serves a single message.
+//! Each node has a small, symmetric active view of neighbours with open links, and a passive view
+//! of replacement candidates. The paper opens a new connection for a shuffle reply. Here, the reply
+//! follows the reverse path of the request, so no connection is opened for a single message.
 
 use std::collections::VecDeque;
 use std::collections::btree_map::{BTreeMap, Entry};
@@ -19,29 +19,29 @@ use super::super::io::Output;
 use super::super::messages::{Message, Priority, SHUFFLE_MAX, WALK_MAX};
 use super::seeds::Seeds;
 
-/// The most neighbours.
+/// The maximum size of the active view.
 pub(crate) const ACTIVE_MAX: usize = 5;
-/// The most peers kept to replace neighbours with.
+/// The maximum size of the passive view.
 pub(crate) const PASSIVE_MAX: usize = 30;
-/// Steps of a walk that makes a joining peer known (ARWL).
+/// The length of the random walk that announces a joining peer (ARWL).
 const WALK_ACTIVE: u8 = 6;
-/// Steps left when a walk leaves the joining peer in a passive view (PRWL).
+/// The remaining TTL at which a walk adds the joining peer to a passive view (PRWL).
 const WALK_PASSIVE: u8 = 3;
-/// Neighbours offered in a shuffle.
+/// The number of neighbours offered in a shuffle.
 const SHUFFLE_ACTIVE: usize = 3;
-/// Peers of the passive view offered in a shuffle.
+/// The number of passive peers offered in a shuffle.
 const SHUFFLE_PASSIVE: usize = 4;
-/// Mean time between two shuffles.
+/// The mean interval between two shuffles.
 const SHUFFLE_INTERVAL: Duration = Duration::from_secs(30);
-/// How long a dial may take, and how long a link may then be up without the two being neighbours.
+/// The timeout for a dial, and then for the neighbour handshake on the new link.
 const LINK_TIMEOUT: Duration = Duration::from_secs(10);
-/// The most links that are up or being opened, neighbours and others.
+/// The maximum number of links that are open or being dialled, including those to non-neighbours.
 const LINKS_MAX: usize = 128;
-/// Attempts at finding a neighbour that are under way at once.
+/// The maximum number of concurrent attempts to find a neighbour.
 const REPAIRS_MAX: usize = 2;
-/// Time before the first attempt to replace a neighbour.
+/// The delay before the first attempt to replace a neighbour.
 const REPAIR_DELAY: Duration = Duration::from_millis(50);
-/// Time between attempts at first; it doubles with each that brings nothing.
+/// The initial backoff between repairs, which doubles after each unsuccessful attempt.
 const REPAIR_BACKOFF_MIN: Duration = Duration::from_millis(250);
 
 pub(in super::super) struct Views {
@@ -49,8 +49,8 @@ pub(in super::super) struct Views {
     links: BTreeMap<PeerId, Link>,
     active: Vec<PeerId>,
     passive: Vec<PeerAddr>,
-    /// When links that are not agreed on are given up, in order; those that were agreed on meanwhile are
-    /// passed over.
+    /// The deadlines of links that are not active yet, in order. Links that have since become
+    /// active are skipped.
     deadlines: VecDeque<(Instant, PeerId)>,
     seeds: Seeds,
     repair_at: Instant,
@@ -67,23 +67,24 @@ struct Link {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// Being opened, to ask with this priority.
+    /// The link is being dialled. A neighbour request with this priority follows.
     Dialing { priority: Priority, until: Instant },
-    /// Up; asked for, with this priority, or to be asked for by the peer.
+    /// The link is up. This node has sent a neighbour request with the priority `asked`, or waits
+    /// for the peer's request.
     Agreeing {
         asked: Option<Priority>,
         until: Instant,
     },
-    /// A neighbour.
+    /// The peer is a neighbour.
     Active,
 }
 
-/// A change of the neighbours.
+/// A change of the active view.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in super::super) enum Change {
-    /// The peer is a neighbour now.
+    /// The peer has become a neighbour.
     Up(PeerId),
-    /// The peer is one no longer.
+    /// The peer is no longer a neighbour.
     Down(PeerId),
 }
 
@@ -98,7 +99,7 @@ impl Views {
             deadlines: VecDeque::new(),
             repair_at: Instant::FAR_FUTURE,
             repair_backoff: Duration::ZERO,
-            // Drawn when the first neighbour is there.
+            // The first shuffle is scheduled when the first neighbour is added.
             shuffle_at: Instant::FAR_FUTURE,
             changes: VecDeque::new(),
         }
@@ -112,12 +113,12 @@ impl Views {
         self.active.contains(peer)
     }
 
-    /// Whether there is a link, or anybody to open one to.
+    /// Returns whether there is a link or a passive peer.
     pub(in super::super) fn knows_anybody(&self) -> bool {
         !self.links.is_empty() || !self.passive.is_empty()
     }
 
-    /// Where a linked peer is.
+    /// Returns the address of a linked peer.
     pub(in super::super) fn address_of(&self, peer: &PeerId) -> Option<PeerAddr> {
         let address = &self.links.get(peer)?.address;
         (!address.addresses.is_empty()).then(|| address.clone())
@@ -127,7 +128,7 @@ impl Views {
         ctx.choose(&self.passive)
     }
 
-    /// Closes all links, once what was sent before is on its way.
+    /// Flushes and closes all links.
     pub(in super::super) fn close_all(&mut self, ctx: &mut Context<'_>) {
         let peers: Vec<_> = self.links.keys().copied().collect();
         peers.iter().for_each(|peer| self.close(ctx, peer));
@@ -141,19 +142,20 @@ impl Views {
         self.local = local;
     }
 
-    /// Joins through `address` too.
+    /// Joins the network through an additional peer.
     pub(in super::super) fn dial(&mut self, now: Instant, address: PeerAddr) {
         if address.id != self.local.id {
             self.seeds.dial(now, address);
         }
     }
 
-    /// There is evidence that what `address` hears does not come here: makes it a neighbour.
+    /// Adds `address` as a neighbour with high priority, because broadcasts do not flow between the
+    /// two nodes.
     pub(in super::super) fn bridge(&mut self, ctx: &mut Context<'_>, address: PeerAddr) {
         self.connect(ctx, address, Priority::High);
     }
 
-    /// A peer is known that was not.
+    /// Schedules a repair after a new peer was discovered, if this node has few neighbours.
     pub(in super::super) fn discovered(&mut self, now: Instant) {
         if self.active.len() < ACTIVE_MAX / 2 {
             self.repair_backoff = Duration::ZERO;
@@ -161,7 +163,7 @@ impl Views {
         }
     }
 
-    /// `peer` has taken leave.
+    /// Removes a peer that has left.
     pub(in super::super) fn departed(&mut self, ctx: &mut Context<'_>, peer: &PeerId) {
         self.seeds.departed(ctx, peer);
         self.passive.retain(|other| other.id != *peer);
@@ -175,7 +177,7 @@ impl Views {
         let asked = match self.links.get(&peer).map(|link| link.state) {
             Some(State::Dialing { priority, .. }) => Some(priority),
             Some(State::Agreeing { asked, .. }) => asked,
-            // The link was replaced; whatever was on it is lost, so the two begin anew.
+            // The link was replaced and its in-flight messages are lost, so repeat the handshake.
             Some(State::Active) => {
                 self.deactivate(ctx, &peer);
                 Some(Priority::High)
@@ -203,7 +205,7 @@ impl Views {
         }
     }
 
-    /// The dial of a bootstrap peer without an id goes on as one of `peer`, which has answered it.
+    /// Transfers the dial of a placeholder id to `peer`, which has responded to it.
     pub(in super::super) fn answered(&mut self, now: Instant, stand_in: &PeerId, peer: PeerId) {
         self.seeds.answered(stand_in, peer);
         let Some(mut link) = self.links.remove(stand_in) else {
@@ -242,7 +244,7 @@ impl Views {
             let current = ctx.records.address_of(peer).unwrap_or(address);
             self.seeds.lost(ctx, current);
         } else if matches!(link.state, State::Dialing { .. }) {
-            // The end of an earlier link; the dial is still under way.
+            // An earlier link has ended, and the dial is still in progress.
             return;
         }
         self.links.remove(peer);
@@ -292,7 +294,7 @@ impl Views {
         }
     }
 
-    /// Handles the answer to a request; whether the two are neighbours now.
+    /// Handles the response to a neighbour request. Returns whether the peer is now a neighbour.
     pub(in super::super) fn neighbor_reply(
         &mut self,
         ctx: &mut Context<'_>,
@@ -315,7 +317,7 @@ impl Views {
             return false;
         }
         if priority == Priority::Low && self.active.len() >= ACTIVE_MAX {
-            // The view has filled up meanwhile.
+            // The active view has filled up since the request was sent.
             ctx.send(from, Message::Disconnect);
             self.close(ctx, &from);
             return false;
@@ -324,7 +326,7 @@ impl Views {
         true
     }
 
-    /// The peer needs its place for another.
+    /// Handles this node's eviction from the peer's active view.
     pub(in super::super) fn disconnect(&mut self, ctx: &mut Context<'_>, from: &PeerId) {
         if let Some(link) = self.links.get(from) {
             let address = link.address.clone();
@@ -478,7 +480,7 @@ impl Views {
         );
     }
 
-    /// Looks for neighbours while there are fewer than there may be.
+    /// Dials candidates if the active view is not full.
     fn repair(&mut self, ctx: &mut Context<'_>) {
         self.repair_at = Instant::FAR_FUTURE;
         let under_way = self
@@ -501,8 +503,8 @@ impl Views {
             };
             self.connect(ctx, address, priority);
         }
-        // The fewer there are, the more urgent it is. In a network where all views are full but one, that
-        // one goes on asking; it should be seldom.
+        // Fewer neighbours make a repair more urgent. If all views but one are full, that one node
+        // retries forever, so its retries should be rare.
         let longest = match self.active.len() {
             0 | 1 => Duration::from_secs(2),
             2 | 3 => Duration::from_secs(8),
@@ -523,7 +525,7 @@ impl Views {
             .filter(|peer| is_free(&peer.id))
             .collect();
         match ctx.choose(&passive) {
-            // What the peer says of itself now goes before what was heard of it.
+            // Prefer the addresses in the peer's own entry to those learned from other nodes.
             Some(peer) => ctx
                 .records
                 .address_of(&peer.id)
@@ -537,15 +539,15 @@ impl Views {
             let delay = ctx.jittered(REPAIR_DELAY, 0.9);
             let at = match self.repair_at {
                 Instant::FAR_FUTURE => ctx.now + delay,
-                // An attempt that failed does not hurry the next one, or a node that nobody answers would
-                // dial without pause.
+                // A failed attempt does not advance the next one. Otherwise, a node whose dials all
+                // fail would dial in a busy loop.
                 at => at,
             };
             self.repair_at = at;
         }
     }
 
-    /// Opens a link to become neighbours, unless there is one.
+    /// Dials a peer to request that it becomes a neighbour, unless a link already exists.
     fn connect(&mut self, ctx: &mut Context<'_>, address: PeerAddr, priority: Priority) {
         let peer = address.id;
         if peer == self.local.id
@@ -600,7 +602,7 @@ impl Views {
         }
     }
 
-    /// Takes a neighbour out of the view; its link stays.
+    /// Removes a neighbour from the active view without closing its link.
     fn deactivate(&mut self, ctx: &mut Context<'_>, peer: &PeerId) {
         self.active.retain(|other| other != peer);
         self.changes.push_back(Change::Down(*peer));
@@ -609,7 +611,7 @@ impl Views {
         self.repair_soon(ctx);
     }
 
-    /// Closes the link with `peer`, or stops dialling it.
+    /// Closes the link to `peer`, or stops dialling it.
     fn close(&mut self, ctx: &mut Context<'_>, peer: &PeerId) {
         if self.is_active(peer) {
             self.deactivate(ctx, peer);
@@ -619,7 +621,7 @@ impl Views {
         self.repair_soon(ctx);
     }
 
-    /// Puts `peer` into the passive view, in the place of another if need be.
+    /// Adds `peer` to the passive view, evicting a random peer if the view is full.
     fn remember(&mut self, ctx: &mut Context<'_>, peer: PeerAddr) {
         let is_gone = ctx
             .records
@@ -650,11 +652,11 @@ impl Views {
         assert!(self.links.len() <= LINKS_MAX, "too many links");
         assert!(
             self.changes.is_empty(),
-            "a change of neighbours was not passed on"
+            "a neighbour change was not processed"
         );
         for peer in &self.active {
             let state = self.links.get(peer).map(|link| link.state);
-            assert_eq!(state, Some(State::Active), "a neighbour without a link");
+            assert_eq!(state, Some(State::Active), "a neighbour has no active link");
             assert!(
                 self.passive.iter().all(|other| other.id != *peer),
                 "a neighbour is passive"
@@ -668,11 +670,11 @@ impl Views {
         assert_eq!(
             active,
             self.active.len(),
-            "a link of a neighbour that is none"
+            "an active link has no neighbour"
         );
         assert!(
             !self.links.contains_key(&self.local.id),
-            "a link with oneself"
+            "the node has a link to itself"
         );
         self.seeds.check_invariants();
     }

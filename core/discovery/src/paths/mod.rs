@@ -1,7 +1,8 @@
-//! Which way packets go to peers that cannot be dialled: through a relay, or straight. Beneath QUIC, which knows nothing of it.
+//! Path selection for peers that cannot be dialled directly, using relays and hole punching.
 //!
-//! Each packet of a way has a header of 8 bytes: its kind, whose bit 0x40 is clear where QUIC sets it (RFC 9000, section 17), and the route. A relay looks at
-//! nothing else and changes nothing.
+//! This layer runs below QUIC and is transparent to it. Each packet has an 8-byte header that
+//! contains its kind and its route. Bit 0x40 of the kind is clear, whereas QUIC always sets it (RFC
+//! 9000, section 17). A relay reads only the header and does not modify the packet.
 
 mod reachable;
 mod route;
@@ -17,75 +18,80 @@ use smalti_base::time::{Duration, Instant};
 pub use self::reachable::{RELAY_ALPN, Reachable};
 pub use self::route::{RelayedPath, Route, is_made_up, made_up_address};
 
-/// What precedes each packet of a way.
+/// The length of the header of each packet on a path, in bytes.
 pub const HEADER_LEN: usize = 8;
-/// A question or answer: header, number, and proof that the sender knows the way's secret.
+/// The length of a probe or a probe response, which consists of the header, a nonce and an HMAC
+/// that proves knowledge of the path's secret.
 pub const PROBE_LEN: usize = HEADER_LEN + 8 + 32;
 
-/// A packet of QUIC follows; nothing follows where it only keeps the way open.
+/// The header is followed by a QUIC packet, or by nothing in a keepalive.
 const DATA: u8 = 0x20;
-/// Asks whether a straight way works.
+/// A probe that tests whether a direct path works.
 const PROBE: u8 = 0x21;
-/// Answers that it does.
+/// The response to a probe.
 const ANSWER: u8 = 0x22;
-/// The bit that all packets of QUIC have set, and none of these.
+/// The bit that is set in all QUIC packets and clear in all packets of this layer.
 pub const QUIC_BIT: u8 = 0x40;
 
-/// When a straight way is looked for, after the way is opened or the straight one has gone silent. Routers that translate addresses let packets in from where some went
-/// out to, so those of both ends must cross.
+/// The hole punching schedule, in milliseconds after the path was opened or the direct path failed.
+/// A NAT accepts packets only from addresses to which it has sent packets, so the probes of both
+/// ends must cross.
 const PROBES_AFTER: [u64; 8] = [0, 50, 100, 200, 400, 800, 1_600, 3_200];
-/// How often it is looked for after that.
+/// The interval between probes after the initial schedule.
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
-/// A straight way by which nothing has come for so long is given up. QUIC sends something every 3 s, and ends a connection on which nothing is heard for 10 s: until then something
-/// has to come through the relay.
+/// The idle time after which a direct path is abandoned. QUIC sends a keepalive every 3 s and
+/// closes a connection after 10 s without traffic, so a packet must arrive through the relay before
+/// then.
 const SILENT_AFTER: Duration = Duration::from_secs(5);
-/// How often a peer is asked back that comes from elsewhere than before.
+/// The minimum interval between probes of a new source address of a peer.
 const ASK_BACK_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the way through the relay is used where nothing else goes by it: routers forget a mapping after 30 s or more.
+/// The keepalive interval of an otherwise idle relayed path. NATs expire a mapping after 30 s or
+/// more.
 const KEEP_OPEN_INTERVAL: Duration = Duration::from_secs(15);
-/// A way by which nothing has come for so long is forgotten, by its ends and by the relay.
+/// The idle time after which both ends and the relay remove a path.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
 
-/// How often is looked what has gone silent.
+/// The interval at which idle paths are detected.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Peers reached so.
+/// The maximum number of peers with a path.
 const PEERS_MAX: usize = 4_096;
-/// Routes that a relay serves, two for each way.
+/// The maximum number of routes that a relay serves. Each path has two routes.
 const FORWARDS_MAX: usize = 32_768;
-/// Routes from one address.
+/// The maximum number of routes from one address.
 const FORWARDS_OF_ONE_MAX: usize = 1_024;
-/// Candidates that are asked.
+/// The maximum number of candidate addresses that are probed.
 const CANDIDATES_MAX: usize = 8;
-/// Questions whose answers are waited for.
+/// The maximum number of unanswered probes per peer.
 const ASKED_MAX: usize = 64;
 
-/// What a relay carries for one address: so many bytes in each second, and so many at once.
+/// The rate limit of a relay per source address. `BURST_BYTES` is the size of the token bucket.
 const BYTES_PER_SECOND: f64 = 4e6;
 const BURST_BYTES: f64 = 512e3;
 
-/// A packet to be sent.
+/// A packet to send: its destination, its buffer and its length.
 pub type Outgoing = (SocketAddr, [u8; PROBE_LEN], usize);
 
-/// What becomes of a packet that has come in.
+/// The action to take for a received packet.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Incoming {
-    /// What follows the header is a packet of QUIC from the peer with this made-up address.
+    /// Pass the bytes after the header to QUIC, as a packet from this synthetic address.
     Quic(SocketAddr),
-    /// It goes on to there as it is, from this address of the machine: the one that the other end knows.
+    /// Forward the packet unchanged to this address, from the local IP address that the receiver
+    /// knows.
     Forward(SocketAddr, Option<IpAddr>),
-    /// There is nothing to it.
+    /// Do nothing further.
     Done,
 }
 
-/// The ways of one socket, and those that it relays.
+/// The paths of one socket, and the routes that the socket relays.
 #[derive(Default)]
 pub struct Table {
     peers: BTreeMap<SocketAddr, Peer>,
-    /// The peers behind the routes that packets from them have.
+    /// The synthetic address of each peer, by the route of its incoming packets.
     by_route: BTreeMap<Route, SocketAddr>,
     forwards: BTreeMap<Route, Forward>,
-    /// What is relayed for each address.
+    /// The relay quota of each source address.
     carried: BTreeMap<SocketAddr, Carried>,
     opened: u32,
 }
@@ -93,15 +99,16 @@ pub struct Table {
 struct Peer {
     way: RelayedPath,
     key: Hmac<Sha256>,
-    /// The straight way, while it works.
+    /// The peer's direct address, while the direct path works.
     straight: Option<SocketAddr>,
     heard_straight_at: Instant,
     heard_at: Instant,
-    /// `None`: the relay is to hear of this end at once.
+    /// The time of the last packet sent to the relay. `None` means that a keepalive is due
+    /// immediately.
     sent_to_relay_at: Option<Instant>,
-    /// The next look for a straight way, and how many there were.
+    /// The time of the next round of probes, and the number of previous rounds.
     next_probe: (Instant, usize),
-    /// Where questions went that have no answer yet.
+    /// The destinations of unanswered probes, by nonce.
     asked: BTreeMap<u64, SocketAddr>,
     asked_back_at: Instant,
 }
@@ -116,7 +123,7 @@ struct Carried {
     routes: usize,
     may_carry: f64,
     at: Instant,
-    /// The address of this machine that it sends to.
+    /// The local IP address to which this source sends its packets.
     arrives_at: Option<IpAddr>,
 }
 
@@ -126,7 +133,7 @@ fn header(kind: u8, route: Route) -> [u8; HEADER_LEN] {
     header
 }
 
-/// The kind and route of a packet that has a header.
+/// Parses the kind and route from a packet's header.
 fn read(packet: &[u8]) -> Option<(u8, Route)> {
     let header: [u8; HEADER_LEN] = packet.get(..HEADER_LEN)?.try_into().ok()?;
     let route = Route::from_be_bytes(header) & ((1 << 56) - 1);
@@ -134,18 +141,19 @@ fn read(packet: &[u8]) -> Option<(u8, Route)> {
 }
 
 impl Peer {
-    /// A question or an answer, which proves that this end knows the secret.
+    /// Builds a probe or a probe response, authenticated with the path's secret.
     fn prove(&self, kind: u8, number: u64) -> [u8; PROBE_LEN] {
         let mut packet = [0; PROBE_LEN];
         packet[..HEADER_LEN].copy_from_slice(&header(kind, self.way.to_peer));
         packet[HEADER_LEN..HEADER_LEN + 8].copy_from_slice(&number.to_be_bytes());
-        // With the route, which is another one each way: a question is no answer to itself.
+        // The HMAC covers the route, which differs per direction, so a reflected probe is not a
+        // valid response.
         let proof = self.key.clone().chain_update(&packet[..HEADER_LEN + 8]);
         packet[HEADER_LEN + 8..].copy_from_slice(&proof.finalize().into_bytes());
         packet
     }
 
-    /// The number of a question or answer of the peer, where it is one.
+    /// Authenticates a probe or a probe response from the peer, and returns its nonce.
     fn verify(&self, packet: &[u8]) -> Option<u64> {
         let (said, proof) = packet.split_at_checked(HEADER_LEN + 8)?;
         let mac = self.key.clone().chain_update(said);
@@ -154,7 +162,7 @@ impl Peer {
         Some(u64::from_be_bytes(number))
     }
 
-    /// Asks at `candidate` whether it is a way to the peer.
+    /// Builds a probe that tests whether the peer is reachable at `candidate`.
     fn ask(&mut self, candidate: SocketAddr, number: u64) -> Outgoing {
         if self.asked.len() >= ASKED_MAX {
             self.asked.clear();
@@ -165,9 +173,10 @@ impl Peer {
 }
 
 impl Table {
-    /// See `RelayPaths::open`.
+    /// Opens a relayed path and returns its synthetic address. See `RelayPaths::open`.
     pub fn open(&mut self, now: Instant, mut way: RelayedPath) -> SocketAddr {
-        // The operating system refuses to send to such, and then sends no more joined packets.
+        // The operating system rejects packets to such addresses, after which batched sends (GSO)
+        // are disabled.
         way.candidates
             .retain(|it| it.port() != 0 && !it.ip().is_unspecified() && !it.ip().is_multicast());
         way.candidates.truncate(CANDIDATES_MAX);
@@ -180,7 +189,7 @@ impl Table {
         self.opened = self.opened.wrapping_add(1);
         self.by_route.insert(way.from_peer, address);
         let peer = Peer {
-            key: Hmac::new_from_slice(&way.secret).expect("HMAC takes keys of any length"),
+            key: Hmac::new_from_slice(&way.secret).expect("HMAC accepts keys of any length"),
             way,
             straight: None,
             heard_straight_at: now,
@@ -194,7 +203,8 @@ impl Table {
         address
     }
 
-    /// See `RelayPaths::relay`.
+    /// Starts relaying between two addresses. Returns `false` if a limit is reached. See
+    /// `RelayPaths::relay`.
     pub fn relay(&mut self, now: Instant, routes: [Route; 2], ends: [SocketAddr; 2]) -> bool {
         let has_room = |end: &SocketAddr| {
             let carried = self.carried.get(end);
@@ -218,7 +228,7 @@ impl Table {
         true
     }
 
-    /// See `RelayPaths::moved`.
+    /// Updates the routes of a client whose address has changed. See `RelayPaths::moved`.
     pub fn moved(&mut self, from: SocketAddr, to: SocketAddr) {
         let Some(mut carried) = self.carried.remove(&from) else {
             return;
@@ -234,12 +244,14 @@ impl Table {
         self.carried.insert(to, carried);
     }
 
-    /// See `RelayPaths::direct_address`.
+    /// Returns the direct address for a synthetic address, if hole punching has succeeded. See
+    /// `RelayPaths::direct_address`.
     pub fn direct_address(&self, address: &SocketAddr) -> Option<SocketAddr> {
         self.peers.get(address)?.straight
     }
 
-    /// Where a packet of QUIC for the peer goes that `address` stands for, and what precedes it. `None`: the way is forgotten.
+    /// Returns the destination and the header for a QUIC packet to the synthetic `address`, or
+    /// `None` if the path has expired.
     pub fn send(
         &mut self,
         now: Instant,
@@ -253,7 +265,8 @@ impl Table {
         Some((to, header(DATA, peer.way.to_peer)))
     }
 
-    /// Takes a packet in that is none of QUIC. What it gives rise to is added to `outgoing`; `number` is fresh and random.
+    /// Handles a received non-QUIC packet, and appends any responses to `outgoing`. `number` must
+    /// return a fresh random nonce.
     pub fn take(
         &mut self,
         now: Instant,
@@ -267,7 +280,8 @@ impl Table {
             return Incoming::Done;
         };
         if let Some(forward) = self.forwards.get_mut(&route) {
-            // From nowhere else: a route that somebody has seen has no packets sent.
+            // Accept only the registered source, so that an attacker who has seen a route cannot
+            // inject packets.
             if forward.from != from {
                 return Incoming::Done;
             }
@@ -296,11 +310,11 @@ impl Table {
                 } else if from != peer.way.relay
                     && now.since(peer.asked_back_at) >= ASK_BACK_INTERVAL
                 {
-                    // It has moved, or sees this end elsewhere.
+                    // The peer has a new address, or reaches this end at a different address.
                     peer.asked_back_at = now;
                     outgoing.push(peer.ask(from, number()));
                 }
-                // What only keeps the way open does not make it live for ever.
+                // Keepalives do not prevent the path from expiring.
                 if packet.len() == HEADER_LEN {
                     return Incoming::Done;
                 }
@@ -308,9 +322,9 @@ impl Table {
                 Incoming::Quic(address)
             }
             PROBE => {
-                if let Some(asked) = peer.verify(packet) {
-                    outgoing.push((from, peer.prove(ANSWER, asked), PROBE_LEN));
-                    // The peer may be seen elsewhere from here than from the relay.
+                if let Some(nonce) = peer.verify(packet) {
+                    outgoing.push((from, peer.prove(ANSWER, nonce), PROBE_LEN));
+                    // This node may see the peer at a different address than the relay does.
                     if peer.straight != Some(from) {
                         outgoing.push(peer.ask(from, number()));
                     }
@@ -318,13 +332,14 @@ impl Table {
                 Incoming::Done
             }
             ANSWER => {
-                // From where the question went to: a copied answer that comes from elsewhere moves nothing.
+                // The response must come from the probed address, so that replaying it from another
+                // address has no effect.
                 if let Some(number) = peer.verify(packet)
                     && peer.asked.remove(&number) == Some(from)
                 {
                     peer.heard_straight_at = now;
                     if peer.straight.replace(from).is_none() {
-                        tracing::debug!(%address, at = %from, "a peer is reached straight");
+                        tracing::debug!(%address, at = %from, "direct path established");
                     }
                 }
                 Incoming::Done
@@ -333,7 +348,8 @@ impl Table {
         }
     }
 
-    /// Does what is due; `number` gives fresh random ones.
+    /// Expires idle paths, and returns the keepalives and probes that are due. `number` must return
+    /// fresh random nonces.
     pub fn due(&mut self, now: Instant, mut number: impl FnMut() -> u64) -> Vec<Outgoing> {
         let since = |at: Instant| now.since(at);
         let is_gone = |peer: &Peer| since(peer.heard_at) > FORGOTTEN_AFTER;
@@ -354,7 +370,7 @@ impl Table {
         let mut outgoing = Vec::new();
         for (address, peer) in &mut self.peers {
             if peer.straight.is_some() && since(peer.heard_straight_at) > SILENT_AFTER {
-                tracing::debug!(%address, "a peer is reached through the relay again");
+                tracing::debug!(%address, "direct path lost; falling back to the relay");
                 peer.straight = None;
                 peer.next_probe = (now, 0);
             }
@@ -387,14 +403,15 @@ impl Table {
         outgoing
     }
 
-    /// When there is something to do next, at the latest.
+    /// Returns the time by which [`due`](Self::due) must be called again.
     pub fn next_due(&self, now: Instant) -> Instant {
         let searching = self.peers.values().filter(|peer| peer.straight.is_none());
         let probes = searching.map(|peer| peer.next_probe.0);
         probes.chain([now + LOOK_INTERVAL]).min().unwrap_or(now)
     }
 
-    /// Whether a packet has the header of a way that is known here. For transports whose own packets may begin like one.
+    /// Returns whether `packet` starts with the header of a known path. This is for transports
+    /// whose own packets can resemble such a header.
     #[must_use]
     pub fn knows(&self, packet: &[u8]) -> bool {
         read(packet).is_some_and(|(kind, route)| {
@@ -403,7 +420,7 @@ impl Table {
         })
     }
 
-    /// Whether there is nothing to look after.
+    /// Returns whether the table has no paths and no relayed routes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.peers.is_empty() && self.forwards.is_empty()
@@ -411,7 +428,9 @@ impl Table {
 }
 
 impl Carried {
-    /// Whether so many more bytes may be carried now. A node that sends more than its share loses packets, and so slows down, and takes nothing from others.
+    /// Consumes `len` bytes of the quota, and returns whether they were available.
+    ///
+    /// A node that exceeds its quota loses packets and slows down, without affecting other nodes.
     fn take(&mut self, now: Instant, len: f64) -> bool {
         let passed = now.since(self.at).as_secs_f64();
         self.at = now;
@@ -426,9 +445,9 @@ impl Carried {
 
 impl fmt::Debug for Table {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Without the secrets.
+        // Omit the secrets.
         let (peers, forwards) = (self.peers.len(), self.forwards.len());
-        write!(f, "Table({peers} peers, {forwards} routes relayed)")
+        write!(f, "PathTable({peers} peers, {forwards} routes relayed)")
     }
 }
 
@@ -444,7 +463,7 @@ mod tests {
         address.parse().unwrap()
     }
 
-    /// Both ends of a way, with the addresses that stand for the other, and the relay.
+    /// A relay and both ends of a path, each with the synthetic address of the other end.
     struct World {
         now: Instant,
         ends: [(Table, SocketAddr); 2],
@@ -477,7 +496,8 @@ mod tests {
             }
         }
 
-        /// Lets `packet` go from `from` to `to`, and all that follows. Gives the packets of QUIC that arrive at an end. Nothing passes between the ends where they are `apart`.
+        /// Delivers `packet` and all resulting packets, and returns the number of QUIC packets that
+        /// arrive. If `apart` is set, direct packets between the ends are dropped.
         fn carry(&mut self, from: SocketAddr, to: SocketAddr, packet: &[u8], apart: bool) -> usize {
             if apart && from != at(RELAY) && to != at(RELAY) {
                 return 0;
@@ -518,7 +538,7 @@ mod tests {
             assert!(self.relay.due(self.now, || 0).is_empty());
         }
 
-        /// Sends a packet of QUIC from A to B. Gives whether it arrives, and where it was sent.
+        /// Sends a QUIC packet from A to B. Returns whether it arrived, and its first hop.
         fn send(&mut self, apart: bool) -> (bool, SocketAddr) {
             let (table, address) = &mut self.ends[0];
             let (to, header) = table.send(self.now, address).unwrap();
@@ -535,7 +555,7 @@ mod tests {
         assert_eq!(world.send(true), (true, at(RELAY)));
         world.pass(Duration::from_millis(50), false);
         assert_eq!(world.send(false), (true, at(B)));
-        // The straight way ends.
+        // The direct path fails.
         assert_eq!(world.send(true), (false, at(B)));
         world.pass(Duration::from_secs(7), true);
         assert_eq!(world.send(true), (true, at(RELAY)));
@@ -546,13 +566,13 @@ mod tests {
         let mut world = World::new();
         for _ in 0..100 {
             world.pass(Duration::from_secs(5), true);
-            // Each end hears the other.
+            // Each end receives traffic from the other.
             assert_eq!(world.send(true), (true, at(RELAY)));
             let (table, address) = &mut world.ends[1];
             let (to, header) = table.send(world.now, address).unwrap();
             world.carry(at(B), to, &[&header[..], &[0x40]].concat(), true);
         }
-        // What keeps it open does not make it live for ever.
+        // Keepalives alone do not prevent the path from expiring.
         for _ in 0..13 {
             world.pass(Duration::from_secs(5), false);
         }
@@ -577,9 +597,9 @@ mod tests {
                 .take(now, at(from), packet, None, || 0, &mut none)
         };
         assert_eq!(take(A, &packet(1)), Incoming::Forward(at(B), None));
-        assert_eq!(take(B, &packet(1)), Incoming::Done, "from elsewhere");
+        assert_eq!(take(B, &packet(1)), Incoming::Done, "wrong source address");
         assert_eq!(take(A, &packet(3)), Incoming::Done, "an unknown route");
-        assert_eq!(take(A, &packet(1)[..7]), Incoming::Done, "half a header");
+        assert_eq!(take(A, &packet(1)[..7]), Incoming::Done, "truncated header");
         assert!(none.is_empty());
     }
 
@@ -606,23 +626,23 @@ mod tests {
         let mut world = World::new();
         let (mut now, mut none) = (world.now, Vec::new());
         let packet = |route| [&header(DATA, route)[..], &[0x40; 1_200]].concat();
-        let mut carried = 0;
+        let mut forwarded = 0;
         for _ in 0..10_000 {
             now += Duration::from_micros(100);
             let taken = world
                 .relay
                 .take(now, at(A), &packet(1), None, || 0, &mut none);
-            carried += usize::from(taken == Incoming::Forward(at(B), None));
-            // The other sends a tenth of it, well within its share.
-            if carried % 10 == 0 {
+            forwarded += usize::from(taken == Incoming::Forward(at(B), None));
+            // The other end sends a tenth as much, well within its quota.
+            if forwarded % 10 == 0 {
                 let taken = world
                     .relay
                     .take(now, at(B), &packet(2), None, || 0, &mut none);
                 assert_eq!(taken, Incoming::Forward(at(A), None));
             }
         }
-        // In one second: what may be carried in it, and at once.
-        let bytes = carried as f64 * 1_208.0;
+        // One second allows the rate limit plus the burst.
+        let bytes = forwarded as f64 * 1_208.0;
         assert!((4e6..4.6e6).contains(&bytes), "{bytes}");
     }
 
@@ -646,7 +666,7 @@ mod tests {
             assert!(answer_of(&mut world, A, &forged[..len]).is_empty(), "{bit}");
         }
         let answer = answer_of(&mut world, A, &question[..len])[0].1;
-        // Copied, and sent from elsewhere.
+        // Replay the response from another address.
         let mut outgoing = Vec::new();
         world.ends[0]
             .0

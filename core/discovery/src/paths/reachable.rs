@@ -14,14 +14,15 @@ use crate::PeerEntry;
 /// The protocol between relays and their clients.
 pub const RELAY_ALPN: Alpn = Alpn::new("/smalti/relay/1");
 
-/// How a node can be reached, as its entry says.
+/// The relay information in a node's catalog entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reachable {
-    /// It relays for others.
+    /// Whether the node is a relay.
     pub relays: bool,
-    /// It can be reached through these.
+    /// The relays through which the node can be reached.
     pub through: BTreeSet<PeerId>,
-    /// All of them see it here, which is none of its own addresses: some routers and clouds lead others from there to the node.
+    /// The node's public address, if all its relays observe the same address and the node does not
+    /// listen on it. Some NATs and clouds forward packets from that address to the node.
     pub seen: Option<SocketAddr>,
 }
 
@@ -29,7 +30,7 @@ impl Reachable {
     /// The number of the catalog entry extension that holds this value.
     pub const EXTENSION: u16 = 1;
 
-    /// What `entry` says; nothing where it cannot be read.
+    /// Decodes the value from `entry`. Returns the default if it is missing or cannot be decoded.
     pub fn of(entry: &PeerEntry) -> Self {
         entry.extension(Self::EXTENSION)
     }

@@ -3,42 +3,44 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-/// Marks the packets that go one way between two ends: 56 random bits.
+/// A random 56-bit label that identifies one direction of a path.
 pub type Route = u64;
 
-/// What one end knows of the way to the other.
+/// The parameters of a relayed path, as seen from one end.
 #[derive(Clone)]
 pub struct RelayedPath {
-    /// Where the relay is.
+    /// The address of the relay.
     pub relay: SocketAddr,
-    /// Marks the packets to the peer.
+    /// The route of packets to the peer.
     pub to_peer: Route,
-    /// Marks the packets from the peer.
+    /// The route of packets from the peer.
     pub from_peer: Route,
-    /// Known to both ends and the relay. By it they know each other's questions whether a straight way works.
+    /// The secret that authenticates hole punching probes. Both ends and the relay know it.
     pub secret: [u8; 32],
-    /// Where the peer may be reached straight.
+    /// The addresses at which the peer may be directly reachable.
     pub candidates: Vec<SocketAddr>,
 }
 
 impl fmt::Debug for RelayedPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Without the secret.
-        write!(f, "Way(by {}, maybe {:?})", self.relay, self.candidates)
+        // Omit the secret.
+        write!(f, "RelayedPath(relay {}, candidates {:?})", self.relay, self.candidates)
     }
 }
 
-/// Some clouds give addresses of the reserved range to machines of their own. No node listens on this port there.
+/// The port of all synthetic addresses. Some clouds assign addresses from the reserved range to
+/// real hosts, but no node listens on this port.
 const MADE_UP_PORT: u16 = 1;
 
-/// The made-up address with this number: 240.0.0.0/4 is reserved (RFC 1112, section 4).
+/// Returns the synthetic address with the given number, from the reserved range 240.0.0.0/4 (RFC
+/// 1112, section 4).
 #[must_use]
 pub fn made_up_address(number: u32) -> SocketAddr {
     let ip = Ipv4Addr::from_bits(0xf000_0000 | (number & 0x07ff_ffff));
     SocketAddr::new(ip.into(), MADE_UP_PORT)
 }
 
-/// Whether an address is made up, and so means nothing to other nodes.
+/// Returns whether `address` is synthetic, and therefore meaningless to other nodes.
 #[must_use]
 pub const fn is_made_up(address: &SocketAddr) -> bool {
     address.port() == MADE_UP_PORT

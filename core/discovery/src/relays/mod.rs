@@ -1,4 +1,4 @@
-//! Relay selection: the relays through which a node can be reached, and what it announces.
+//! Relay selection, which decides through which relays a node can be reached and announces them.
 //!
 //! A node maintains links to [`RELAYS_MAX`] relays. It never replaces a working link, because that
 //! would interrupt the connections that the relay carries. A free slot goes to the relay with the
@@ -65,7 +65,7 @@ pub enum Output {
     Announce(Announcement),
 }
 
-/// How other nodes can reach a node that they cannot dial at its own addresses.
+/// The relays and the public address through which a node behind a NAT can be reached.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Announcement {
     /// The relays that have accepted the node.

@@ -1,4 +1,4 @@
-//! Wrong clocks: while they are wrong, and once they are set right.
+//! Tests with skewed clocks, before and after the clocks are corrected.
 
 use smalti_base::id::Tag;
 use smalti_base::time::{Duration, WallTime};
@@ -8,7 +8,7 @@ use super::harness::Net;
 use crate::testing::EPOCH;
 
 const SIZE: usize = 6;
-/// Short, so that a run sees what was purged forgotten.
+/// The TTL is short, so that the metadata of purged entries also expires within a test.
 const PURGE_AFTER: Duration = Duration::from_secs(60);
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(60 * 60);
@@ -18,7 +18,7 @@ fn announce_interval() -> Duration {
     Config::default().announce_interval
 }
 
-/// Starts `index` under a clock that is ahead, with something to say that no earlier run has said.
+/// Starts node `index` with a clock that is `ahead`, and with a tag that no earlier run has used.
 fn start(net: &mut Net, index: usize, ahead: Duration, says: &str) {
     let config = Config {
         bootstrap: (index > 0)
@@ -37,7 +37,7 @@ fn converges(net: &mut Net, case: &str) {
     assert!(net.run_until(end, Net::has_converged), "{case}");
 }
 
-/// For longer than anything is remembered of what was purged, nobody comes or goes.
+/// Asserts that membership is stable for longer than the metadata of purged entries is retained.
 fn stays(net: &mut Net, case: &str) {
     let events = |net: &Net| {
         let events = (0..SIZE).flat_map(|index| net.events(index));
@@ -48,7 +48,7 @@ fn stays(net: &mut Net, case: &str) {
     let before = events(net);
     net.run(PURGE_AFTER * 2 + MINUTE);
     assert!(net.has_converged(), "{case}");
-    assert_eq!(events(net), before, "{case}: somebody came or went");
+    assert_eq!(events(net), before, "{case}: membership changed");
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn catalogs_are_whole_while_clocks_are_ahead_and_once_they_are_set_right() {
                 }
                 converges(&mut net, &case);
                 net.run(MINUTE);
-                assert!(net.has_converged(), "{case}: before clocks are set right");
+                assert!(net.has_converged(), "{case}: before the clocks are corrected");
                 for index in wrong.clone() {
                     net.input(net.ids[index], Input::Wall(net.wall()));
                 }
@@ -108,7 +108,7 @@ fn a_clock_that_jumps_back_and_forth_makes_nobody_come_or_go() {
     assert_eq!(after.run, before.run);
     assert!(
         after.sequence < before.sequence + 100,
-        "{after:?}: it talks too much"
+        "{after:?}: too many announcements"
     );
 }
 
@@ -131,7 +131,7 @@ fn a_node_that_restarts_under_ever_earlier_clocks_is_heard_each_time() {
         net.start_with(3, config, WallTime::from_micros(EPOCH / (1 << round)));
         converges(&mut net, &says);
     }
-    stays(&mut net, "the last");
+    stays(&mut net, "last restart");
 }
 
 #[test]
@@ -148,8 +148,8 @@ fn what_a_node_said_before_it_left_does_not_bring_it_back() {
     converges(&mut net, "all");
     let replayed = net.machine(3).local().clone();
     net.request(3, 0, Command::Leave);
-    converges(&mut net, "it has left, though its clock is ahead");
-    // Somebody repeats it all the time, as if it had just been said.
+    converges(&mut net, "the departure must converge although the node's clock is ahead");
+    // Replay the old entry repeatedly with an age of zero.
     let end = net.now + PURGE_AFTER * 2 - announce_interval();
     let mut request = 0;
     while net.now < end {

@@ -1,4 +1,4 @@
-//! What many nodes come to together.
+//! Convergence tests with many nodes.
 
 use smalti_base::id::Tag;
 use smalti_base::time::{Duration, Instant, WallTime};
@@ -10,7 +10,7 @@ fn secs(secs: u64) -> Duration {
     Duration::from_secs(secs)
 }
 
-/// A network in which all started at once and join through the first.
+/// Creates a network in which all nodes start simultaneously and bootstrap from the first node.
 fn started(seed: u64, size: usize) -> Net {
     let mut net = Net::new(seed, size);
     for index in 0..size {
@@ -86,7 +86,7 @@ fn a_node_that_crashes_is_purged_everywhere_and_does_not_come_back() {
     net.run(secs(250));
     assert!(
         !net.has_converged(),
-        "a silent peer counts until purge_after"
+        "an unresponsive peer remains until purge_after"
     );
     assert!(net.run_until(at + secs(305), Net::has_converged));
     let events = |net: &Net| {
@@ -98,14 +98,14 @@ fn a_node_that_crashes_is_purged_everywhere_and_does_not_come_back() {
     let before = events(&net);
     net.run(secs(400));
     assert!(net.has_converged());
-    assert_eq!(events(&net), before, "the purged peer came and went again");
+    assert_eq!(events(&net), before, "the purged peer reappeared");
 }
 
 #[test]
 fn the_departed_stay_departed_though_one_node_missed_it() {
     let mut net = converged(4, 12);
     net.run(secs(20));
-    // Node 11 hears nothing while node 5 leaves.
+    // Node 11 is partitioned while node 5 leaves.
     for other in 0..11 {
         net.set_cut(11, other, true);
     }
@@ -115,7 +115,7 @@ fn the_departed_stay_departed_though_one_node_missed_it() {
     let left = net.ids[5];
     assert!(
         net.machine(11).catalog().get(&left).is_some(),
-        "node 11 has missed it"
+        "node 11 has missed the departure"
     );
     let events = |net: &Net| {
         (0..11)
@@ -166,13 +166,13 @@ fn a_restart_after_leaving_is_a_discovery() {
 
 #[test]
 fn a_bootstrap_peer_that_comes_back_is_found_within_seconds() {
-    // While its entry is still known, and long after it was purged.
+    // The peer restarts either before or long after its entry is purged.
     for (seed, away) in [(1, 10), (2, 60), (3, 200), (4, 1_000)] {
         let mut net = converged(seed, 8);
         net.run(secs(30));
         net.crash(0);
         net.run(secs(away));
-        // It knows nobody.
+        // The restarted node has no bootstrap peer.
         net.start(0, None);
         let end = net.now + secs(5);
         assert!(net.run_until(end, Net::has_converged), "{away} s");
@@ -181,7 +181,8 @@ fn a_bootstrap_peer_that_comes_back_is_found_within_seconds() {
 
 #[test]
 fn the_halves_of_a_network_cut_in_two_become_one_again() {
-    // Shorter than purge_after, and so long that each half has forgotten the other.
+    // The partition is either shorter than `purge_after`, or so long that each side purges the
+    // other.
     for (seed, cut) in [(1, 30), (2, 120), (3, 700), (4, 700)] {
         let mut net = converged(seed, 24);
         net.run(secs(20));
@@ -232,7 +233,7 @@ fn an_inserted_entry_leads_to_contact() {
     net.request(0, 1, entry(&net, 1));
     assert!(net.run_until(Instant::ZERO + secs(2), Net::has_converged));
 
-    // Two networks that do not know of each other become one.
+    // Two disjoint networks merge.
     let mut net = Net::new(14, 16);
     for index in 0..16 {
         net.start(index, (index % 8 > 0).then_some(index / 8 * 8));
@@ -252,7 +253,7 @@ fn a_node_that_leaves_right_after_it_was_found_is_heard_to_leave() {
         for index in 0..size {
             net.start(index, (index > 0).then_some(0));
         }
-        // It joins those who know each other already, or at the same time as they.
+        // The node joins either a converged network or one that is still starting.
         if seed % 4 > 0 {
             net.run(secs(10));
         }
@@ -266,14 +267,14 @@ fn a_node_that_leaves_right_after_it_was_found_is_heard_to_leave() {
         net.request(size, 1, Command::Leave);
         assert!(
             net.run_until(net.now + secs(3), |net| !is_known(net)),
-            "seed {seed}: one of {size} nodes has not heard it"
+            "seed {seed}: one of {size} nodes missed the departure"
         );
     }
 }
 
 #[test]
 fn two_cliques_with_full_views_find_each_other() {
-    // Twelve nodes that know all of each other, but whose links lie within two halves.
+    // Twelve nodes form two cliques, with no link between them.
     let mut net = Net::new(7, 12);
     net.set_split(6, true);
     for index in 0..12 {
@@ -335,7 +336,7 @@ fn two_live_nodes_with_one_key_are_reported_and_make_no_storm() {
         net.start(index, (index > 0).then_some(0));
     }
     net.run(secs(20));
-    // The twin of node 1 speaks through entries that are fed to node 2.
+    // Impersonate a second node with the key of node 1 by feeding entries to node 2.
     let key = smalti_base::id::SecretKey::from("node 1");
     let mut fed = 0;
     for round in 0..120 {
@@ -407,9 +408,9 @@ fn periodic_comparison_of_catalogs_stays_cheap() {
     net.run(secs(20));
     net.sync_bytes = Some(0);
     net.run(secs(150));
-    // Ten comparisons of each node, of catalogs in which a few announcements are under way.
+    // Each node performs ten syncs, while a few announcements are in flight.
     let each = net.sync_bytes.unwrap() / 1_000;
-    assert!(each < 4_000, "{each} bytes for a comparison");
+    assert!(each < 4_000, "{each} bytes per sync");
 }
 
 #[test]
@@ -463,6 +464,6 @@ fn any_churn_ends_in_agreement() {
         let before = events(&net);
         net.run(secs(400));
         assert!(net.has_converged(), "seed {seed} does not stay converged");
-        assert_eq!(events(&net), before, "seed {seed}: somebody came or went");
+        assert_eq!(events(&net), before, "seed {seed}: membership changed");
     }
 }

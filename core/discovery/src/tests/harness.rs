@@ -1,4 +1,4 @@
-//! A small network of discovery machines: reliable ordered links, latency, crashes, cuts.
+//! A small simulated network with reliable ordered links, latency, crashes and partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use crate::testing::{self, EPOCH};
 
 pub(super) struct Node {
     pub(super) machine: testing::Node,
-    /// Tells runs of a node apart: what was under way to an earlier run is lost.
+    /// The node's boot number. Messages in flight to an earlier boot are dropped.
     run: u32,
     pub(super) events: Vec<Event>,
     pub(super) done: BTreeMap<u64, Result<(), RequestError>>,
@@ -27,20 +27,20 @@ pub(super) struct Net {
     pub(super) nodes: BTreeMap<PeerId, Node>,
     keys: Vec<SecretKey>,
     pub(super) ids: Vec<PeerId>,
-    /// Ordered by time, then by the order of scheduling.
+    /// The pending events, ordered by time and then by the order of scheduling.
     queue: BTreeMap<(Instant, u64), Happening>,
     next: u64,
     rng: ChaCha8Rng,
-    /// Links that are up, by their ends, with a number for each time they come up.
+    /// The open links by their endpoints, each with a unique number.
     links: BTreeMap<(PeerId, PeerId), u64>,
     sessions: BTreeMap<(PeerId, SessionId), (PeerId, SessionId)>,
-    /// Pairs that cannot reach each other.
+    /// The pairs of nodes that are partitioned from each other.
     cut: BTreeSet<(PeerId, PeerId)>,
     runs: u32,
     latency: Duration,
-    /// Encoded bytes of gossip messages, if they are counted, by sender.
+    /// The encoded bytes of gossip messages by sender, if counting is enabled.
     pub(super) gossip_bytes: Option<BTreeMap<PeerId, usize>>,
-    /// Encoded bytes of session messages, if they are counted.
+    /// The encoded bytes of sync messages, if counting is enabled.
     pub(super) sync_bytes: Option<usize>,
     pub(super) steps: u64,
     pub(super) check: bool,
@@ -87,7 +87,7 @@ impl Net {
         WallTime::from_micros(EPOCH) + self.now.since(Instant::ZERO)
     }
 
-    /// Starts node `index`, which knows node `bootstrap`.
+    /// Starts node `index` with node `bootstrap` as its bootstrap peer.
     pub(super) fn start(&mut self, index: usize, bootstrap: Option<usize>) {
         let bootstrap = bootstrap.map(|bootstrap| self.address(bootstrap));
         let config = Config {
@@ -121,7 +121,7 @@ impl Net {
         self.drain(id);
     }
 
-    /// Ends node `index` without a word.
+    /// Stops node `index` without a leave message.
     pub(super) fn crash(&mut self, index: usize) {
         let id = self.ids[index];
         self.nodes.remove(&id);
@@ -131,7 +131,7 @@ impl Net {
         self.break_sessions(|a, b| a == id || b == id);
     }
 
-    /// Makes links between `a` and `b` impossible, or possible again.
+    /// Partitions `a` from `b`, or heals that partition.
     pub(super) fn set_cut(&mut self, a: usize, b: usize, is_partitioned: bool) {
         let (a, b) = (self.ids[a], self.ids[b]);
         if is_partitioned {
@@ -144,7 +144,7 @@ impl Net {
         }
     }
 
-    /// Cuts the nodes in two: those below `half` and the others; or heals the cut.
+    /// Partitions the nodes below `half` from the others, or heals that partition.
     pub(super) fn set_split(&mut self, half: usize, is_partitioned: bool) {
         for a in 0..half {
             for b in half..self.ids.len() {
@@ -257,7 +257,8 @@ impl Net {
             Output::SyncOpen { session, peer } => {
                 let at = self.now + self.latency;
                 self.schedule(at, Happening::Open(id, session, peer.id));
-                // What follows at once is held back until the session is open.
+                // Register the session now, so that messages sent immediately arrive after it has
+                // opened.
                 self.sessions
                     .insert((id, session), (peer.id, SessionId::Incoming(self.next)));
             }
@@ -307,7 +308,7 @@ impl Net {
         self.run_until(end, |_| false);
     }
 
-    /// Runs until `condition` holds; whether it came to hold before `end`.
+    /// Runs until `condition` holds or `end` is reached, and returns whether the condition holds.
     pub(super) fn run_until(&mut self, end: Instant, condition: impl Fn(&Self) -> bool) -> bool {
         let mut last_look = self.now;
         loop {
@@ -354,7 +355,7 @@ impl Net {
                 if let Input::Message { from, .. } = &*input
                     && link.is_some()
                     && self.links.get(&(id, *from)).copied() != link
-                    // What was sent before the link was closed in good order still arrives.
+                    // Messages sent before a graceful close are still delivered.
                     && self.cut.contains(&(id, *from))
                 {
                     return;
@@ -404,7 +405,8 @@ impl Net {
         &self.nodes[&self.ids[index]].events
     }
 
-    /// Whether every running node sees exactly the running nodes, in their present state.
+    /// Returns whether every running node's catalog contains exactly the current entries of all
+    /// running nodes.
     pub(super) fn has_converged(&self) -> bool {
         let running: BTreeMap<_, _> = self
             .nodes
@@ -422,7 +424,7 @@ impl Net {
         })
     }
 
-    /// Whether links lead from every running node to every other.
+    /// Returns whether the overlay of running nodes is connected.
     pub(super) fn is_connected(&self) -> bool {
         let running = self.nodes.iter().filter(|(_, node)| !node.has_left);
         let running: BTreeMap<_, _> = running.collect();

@@ -1,4 +1,4 @@
-//! Laws of the catalog, and the rules by which entries are taken in.
+//! Tests of the catalog's algebraic laws and of the rules for accepting entries.
 
 use proptest::prelude::*;
 use smalti_base::id::{Digest, Incarnation, NetworkId, PeerId, SecretKey, Tag};
@@ -15,7 +15,7 @@ pub(super) fn key(index: u64) -> SecretKey {
     SecretKey::from(format!("peer {index}").as_str())
 }
 
-/// An entry of peer `index`; `variant` makes entries of one version differ.
+/// Returns an entry of peer `index`. `variant` distinguishes entries with the same version.
 pub(super) fn entry(
     index: u64,
     started: u64,
@@ -51,7 +51,7 @@ pub(super) fn entry(
 #[test]
 fn a_peer_takes_one_place_however_its_entries_age() {
     let mut records = records(Instant::ZERO);
-    // Renewed, and each second time as if it had been on its way for longer than the one before.
+    // Every second renewal arrives with a much higher age than the previous one.
     for sequence in 0..100 {
         let age_ms = if sequence % 2 == 0 {
             1_000 + sequence as u32
@@ -95,7 +95,7 @@ fn merged(entries: &[VerifiedEntry]) -> Records {
     records
 }
 
-/// What a catalog says, tombstones included.
+/// Returns all entries of a catalog, including tombstones.
 fn contents(catalog: &Catalog) -> Vec<VerifiedEntry> {
     catalog
         .records(&Range::ALL)
@@ -118,7 +118,7 @@ proptest! {
         prop_assert_eq!(&contents(merged(&shuffled).catalog()), &expected);
         let twice = [&entries[..], &shuffled[..]].concat();
         prop_assert_eq!(&contents(merged(&twice).catalog()), &expected);
-        // The join of two joins is the join of all.
+        // Merging two partial merges equals merging all entries.
         let (left, right) = entries.split_at(cut.index(entries.len() + 1));
         let halves = [contents(merged(right).catalog()), contents(merged(left).catalog())].concat();
         prop_assert_eq!(&contents(merged(&halves).catalog()), &expected);
@@ -210,7 +210,7 @@ fn ages_add_up_from_node_to_node_and_end_alike() {
     first.accept(at(100), entry.clone(), 0).unwrap();
     let passed = first.aged_of(at(300), entry.id()).unwrap();
     assert_eq!(passed.age_ms, 200_000);
-    // The other node has been up for a shorter time.
+    // The second node's monotonic clock started later.
     second.accept(at(10), passed.entry, passed.age_ms).unwrap();
     assert_eq!(second.aged_of(at(60), entry.id()).unwrap().age_ms, 250_000);
     assert_eq!(first.purge(at(399)), None);
@@ -236,7 +236,7 @@ fn what_was_purged_comes_back_only_newer() {
         Ok(Merged::New)
     );
     records.check_invariants();
-    // The grave is forgotten after as long again.
+    // The metadata of a purged entry expires after another `purge_after`.
     let later = purged + Duration::from_secs(600);
     assert!(records.purge(later).is_some());
     assert_eq!(records.purge(later + Duration::from_secs(300)), None);
@@ -246,14 +246,14 @@ fn what_was_purged_comes_back_only_newer() {
 #[test]
 fn a_later_run_is_known_after_a_purge_by_its_age_whatever_its_version() {
     let at = |secs: u64| Instant::ZERO + Duration::from_secs(secs);
-    // The clock of run 7 was an hour ahead, that of run 8 was not.
+    // The clock of incarnation 7 was an hour ahead, and that of incarnation 8 was correct.
     let before = entry(1, 3_600_000_000, 5, 7, false);
     let after = entry(1, 0, 0, 8, false);
     for (made_after, expected) in [(11, Ok(Merged::New)), (10, Err(EntryRefusal::Stale))] {
         let mut records = records(Instant::ZERO);
         records.accept(at(20), before.clone(), 0).unwrap();
         records.bury(at(40), before.id());
-        // The same run is known to have said this before.
+        // A lower version of the same incarnation is known to be older.
         let same_run = entry(1, 3_600_000_000, 4, 7, false);
         assert_eq!(
             records.accept(at(40), same_run, 0),

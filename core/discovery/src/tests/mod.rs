@@ -1,4 +1,4 @@
-//! Tests of the machine as a whole: many of them in one deterministic network.
+//! Tests of the whole state machine, alone and in a deterministic network.
 
 mod clocks;
 mod cluster;

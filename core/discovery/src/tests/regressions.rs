@@ -1,4 +1,4 @@
-//! Defects that were found once, each with what brought it about.
+//! Regression tests for past defects.
 
 use smalti_base::id::{Incarnation, SecretKey, Tag};
 use smalti_base::time::{Duration, WallTime};
@@ -21,7 +21,7 @@ fn a_node_whose_clock_is_set_right_goes_on_with_its_run() {
     let tags = vec![Tag::from("since")];
     single
         .request(Command::Local(LocalChange::AddTags(tags)))
-        .expect("there is room for it");
+        .expect("the tag fits into the entry");
     let after = single.machine.local();
     assert_eq!(after.version(), before.version().next());
     assert_eq!((after.updated_at(), after.started_at()), (right, right));
@@ -49,12 +49,12 @@ fn a_node_moves_above_an_earlier_run_however_far_ahead_its_clock_was() {
 #[test]
 fn a_node_that_every_dial_fails_at_once_does_not_dial_without_pause() {
     let mut single = Single::new(Config::default());
-    // Peers are known by hand, but nobody is there any more.
+    // Feed the entries of peers that are no longer running.
     for index in 0..40 {
         let known = entry(index, 0, 0, 0, false);
         single
             .request(Command::Feed(known))
-            .expect("it is well formed");
+            .expect("the entry is valid");
     }
     let mut dials = 0;
     for _ in 0..600 {

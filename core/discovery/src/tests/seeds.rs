@@ -1,4 +1,4 @@
-//! Which peers a node looks for, and for how long.
+//! Tests of the redial policy for seeds.
 
 use smalti_base::time::{Duration, Instant};
 
@@ -27,10 +27,10 @@ fn a_bootstrap_peer_that_was_there_and_is_lost_is_dialled_on_and_on() {
         } else {
             single.input(Input::Disconnected(peer(1).id));
         }
-        // Full views: nothing else gives a reason to dial.
+        // Fill the active view, so that the node has no other reason to dial.
         single.neighbour(6, Priority::Low);
         assert_is_dialled_on_and_on(&mut single, 1);
-        // Others have heard of it.
+        // A fresh entry of the peer arrives through another node.
         single.gossip(2, entry(1, single.now.as_nanos() / 1_000, 0, 0, false));
         assert_eq!(dials(&mut single, 1, 20), []);
     }
@@ -40,7 +40,7 @@ fn a_bootstrap_peer_that_was_there_and_is_lost_is_dialled_on_and_on() {
 fn a_bootstrap_peer_of_which_nothing_is_heard_any_more_is_dialled_before_it_is_purged() {
     let config = Config::builder().with_bootstrap(peer(1)).build().unwrap();
     let mut single = Single::new(config);
-    // Full views: nothing else gives a reason to dial.
+    // Fill the active view, so that the node has no other reason to dial.
     for index in 2..7 {
         single.neighbour(index, Priority::Low);
     }
@@ -75,7 +75,7 @@ fn a_bootstrap_peer_without_an_id_is_whoever_answers() {
     let stand_in = at.stand_in();
     let config = Config::builder().with_bootstrap(at).build().unwrap();
     let mut single = Single::new(config);
-    // The first dial was made at the start; it fails, and so does the machine that is there first.
+    // The initial dial fails. The first node that responds at the address later fails too.
     single.input(Input::ConnectFailed(stand_in.id));
     for answers in [1, 2] {
         let dialled = single.advance(Duration::from_secs(5));
@@ -99,7 +99,7 @@ fn a_bootstrap_peer_without_an_id_is_whoever_answers() {
     }
 }
 
-/// Lets time pass in which nobody answers; gives when peer `index` was dialled.
+/// Advances time while all dials fail, and returns the times at which peer `index` was dialled.
 fn dials(single: &mut Single, index: u64, seconds: u64) -> Vec<Instant> {
     let mut dials = Vec::new();
     for _ in 0..seconds * 10 {
@@ -113,7 +113,7 @@ fn dials(single: &mut Single, index: u64, seconds: u64) -> Vec<Instant> {
     dials
 }
 
-/// Peer `index` is dialled every few seconds for ten minutes.
+/// Asserts that peer `index` is dialled every few seconds for ten minutes.
 fn assert_is_dialled_on_and_on(single: &mut Single, index: u64) {
     let mut times = vec![single.now];
     times.extend(dials(single, index, 600));

@@ -1,4 +1,4 @@
-//! What one machine answers to what.
+//! Tests of one state machine's responses to individual inputs.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -49,7 +49,7 @@ impl Single {
         testing::request(self, command)
     }
 
-    /// Peer `index` becomes a neighbour by asking.
+    /// Sends a neighbour request from peer `index`.
     pub(super) fn neighbour(&mut self, index: u64, priority: Priority) -> Vec<Output> {
         let peer = peer(index);
         self.input(Input::Connected(peer.id));
@@ -62,14 +62,14 @@ impl Single {
         )
     }
 
-    /// A machine with neighbours 0 to `count`, who have told it of themselves.
+    /// Creates a node with the neighbours `0..count`, each of which has gossiped its entry.
     pub(super) fn with_neighbours(count: u64) -> Self {
         let mut single = Self::new(Config::default());
         for index in 0..count {
             single.neighbour(index, Priority::Low);
             single.gossip(index, entry(index, 0, 0, 0, false));
         }
-        // The announcements of each to the others are out.
+        // Flush the announcements of each neighbour's entry to the other neighbours.
         single.advance(Duration::from_secs(3));
         assert_eq!(single.machine.neighbours().len(), count as usize);
         single
@@ -100,7 +100,7 @@ fn accepted(outputs: &[Output]) -> Option<bool> {
     })
 }
 
-/// To whom entries were pushed, and to whom announced.
+/// Returns the recipients of pushed entries and the recipients of announcements.
 fn spread(outputs: &[Output]) -> (Vec<PeerId>, Vec<PeerId>) {
     let to = |which: fn(&Message) -> bool| {
         sent(outputs)
@@ -155,9 +155,9 @@ fn a_walk_goes_on_until_it_ends_and_then_the_joiner_is_dialled() {
     assert!(matches!(onward[..], [(to, Message::ForwardJoin { ttl: 5, .. })] if to != peer(0).id));
     let outputs = single.message(peer(0).id, walk(0));
     assert_eq!(outputs, [Output::Connect(joiner.clone())]);
-    // It is on its way already.
+    // The joiner is already being dialled.
     assert_eq!(single.message(peer(1).id, walk(0)), []);
-    // Strangers have no say.
+    // Walks from non-neighbours are ignored.
     let mut single = Single::with_neighbours(3);
     assert_eq!(single.message(peer(5).id, walk(0)), []);
 }
@@ -189,7 +189,7 @@ fn a_shuffle_walks_on_and_its_answer_goes_back_along_the_path() {
         peers: peers.clone(),
     };
     assert_eq!(single.message(right, reply), [Output::Send(left, back)]);
-    // At its end it is answered with what is known, and what it offers is kept.
+    // The last hop replies with its passive peers and stores the offered peers.
     let last = Message::Shuffle {
         path: vec![peer(6).id, left],
         ttl: 0,
@@ -230,7 +230,7 @@ fn entries_are_pushed_on_the_tree_and_announced_beside_it() {
     let news = |sequence| entry(9, 0, sequence, 0, false);
     let outputs = single.gossip(0, news(0));
     assert_eq!(spread(&outputs), (vec![ids[1], ids[2]], vec![]));
-    // What comes again closes a cycle: the link leaves the tree, on both sides.
+    // A duplicate indicates a cycle, so both sides remove the link from the tree.
     let outputs = single.gossip(1, news(0));
     assert_eq!(outputs, [Output::Send(ids[1], Message::Prune)]);
     single.message(ids[2], Message::Prune);
@@ -242,7 +242,7 @@ fn entries_are_pushed_on_the_tree_and_announced_beside_it() {
         .map(|(_, o)| o)
         .collect();
     assert_eq!(spread(&later), (vec![], vec![ids[1], ids[2]]));
-    // A peer that asks gets the present entry, and is part of the tree again.
+    // A graft returns the current entry and adds the link to the tree again.
     let graft = Message::Graft {
         peers: vec![*news(0).id()],
     };
@@ -279,8 +279,8 @@ fn what_is_announced_and_does_not_come_is_asked_for() {
             _ => None,
         })
         .collect();
-    assert_eq!(asked, [peer(1).id, peer(2).id], "one after the other");
-    // Once it is there, nobody is asked any more, and what is known is not news.
+    assert_eq!(asked, [peer(1).id, peer(2).id], "the holders are tried in order");
+    // Once the entry has arrived, further announcements of it cause no graft.
     single.gossip(0, missing);
     single.message(peer(1).id, Message::IHave { entries: vec![id] });
     let outputs = single.advance(Duration::from_secs(3));
@@ -388,7 +388,7 @@ fn changes_of_the_own_entry_do_what_they_say() {
         let before = single.machine.local().version();
         assert_eq!(single.request(Command::Local(change.clone())), Ok(()));
         assert!(single.machine.local().version() > before);
-        // Nothing has changed the second time.
+        // Repeating the change has no effect.
         let before = single.machine.local().version();
         single.request(Command::Local(change)).unwrap();
         assert_eq!(single.machine.local().version(), before);
@@ -494,7 +494,7 @@ fn entries_by_hand_stay_here_and_yield_to_signed_ones() {
     };
     assert!(
         !outputs.iter().any(|(_, output)| is_mine(output)),
-        "it was gossiped"
+        "the unsigned entry was gossiped"
     );
     let catalog = single.machine.catalog().clone();
     assert_eq!(catalog.get(&peer(9).id), Some(&by_hand));
@@ -563,7 +563,7 @@ fn a_session_that_fails_is_reported_to_who_asked() {
     assert_eq!(single.input(Input::SyncClosed { session, cause }), [done]);
 }
 
-/// The events that tell of this node's clock, in what was put out.
+/// Returns the `ClockBehind` events in `outputs`.
 fn behind(outputs: &[Output]) -> Vec<(usize, Duration)> {
     let events = outputs.iter().filter_map(|output| match output {
         Output::Event(Event::ClockBehind { peers, at_least }) => Some((*peers, *at_least)),
@@ -579,7 +579,7 @@ fn a_node_whose_clock_is_behind_all_others_says_so_once_a_minute() {
     let mut reports = Vec::new();
     for second in 0..90 {
         for index in 0..2 {
-            // One is ahead by a hundred seconds, the other by more.
+            // One peer's clock is ahead by 100 s, and the other's by more.
             let started = (second + 100 + index) * 1_000_000;
             let outputs = single.gossip(0, entry(index, started, 0, 0, false));
             reports.extend(behind(&outputs).into_iter().map(|report| (second, report)));
@@ -674,7 +674,7 @@ fn inputs_out_of_place_change_nothing() {
 
 #[test]
 fn a_neighbour_that_was_lost_is_looked_for_until_it_is_heard_of() {
-    // Full views: nothing else gives a reason to dial.
+    // The active view is full, so the node has no other reason to dial.
     let mut single = Single::with_neighbours(5);
     single.input(Input::Disconnected(peer(0).id));
     single.neighbour(7, Priority::Low);
@@ -697,7 +697,7 @@ fn a_neighbour_that_was_lost_is_looked_for_until_it_is_heard_of() {
         .map(|pair| pair[1].since(pair[0]))
         .collect();
     assert!(gaps[0] < gaps[gaps.len() - 1], "{gaps:?}");
-    // It has found another way into the network.
+    // The peer has rejoined the network through another node.
     single.gossip(1, entry(0, 100_000_000, 0, 0, false));
     assert_eq!(dials(&mut single, 2_000), []);
 }

@@ -1,4 +1,4 @@
-//! Messages as bytes, and the exchange of catalogs in bytes.
+//! Tests of message encoding and of catalog sync over encoded messages.
 
 use std::collections::VecDeque;
 
@@ -63,7 +63,7 @@ impl Pair {
         act(&mut self.sessions[side], &mut ctx)
     }
 
-    /// Runs one session over encoded messages; gives how it ended for who opened it.
+    /// Runs one session over encoded messages, and returns the opener's outcome.
     fn sync(&mut self) -> Ended {
         let peer = PeerAddr::new(PeerId::from_bytes([1; 32]), []);
         assert!(self.with(0, |sessions, ctx| sessions.open(
@@ -110,7 +110,7 @@ impl Pair {
             }
         }
         let [opener, other] = ended.map(|ended| ended.expect("the session ended"));
-        assert!(other.failure.is_none(), "the other side did not end well");
+        assert!(other.failure.is_none(), "the accepting side failed");
         opener
     }
 
@@ -148,7 +148,7 @@ fn ten_differences_among_a_thousand_cost_less_than_40_kb() {
         assert!(pair.bytes < 40_000, "{what}: {} bytes", pair.bytes);
         assert!(
             overhead < 16_000,
-            "{what}: {overhead} bytes besides the entries"
+            "{what}: {overhead} bytes of overhead"
         );
     }
 }
@@ -198,7 +198,7 @@ fn a_session_counts_what_broadcasts_have_missed() {
         smalti_base::time::WallTime::from_micros(u64::MAX / 2),
     );
     let ended = pair.sync();
-    // All were made just now, so nothing says that a broadcast was lost.
+    // All entries are new, so none counts as a missed broadcast.
     assert_eq!((ended.tally.missed, ended.request), (0, Some(RequestId(1))));
 }
 
@@ -337,7 +337,7 @@ fn a_turn_that_is_about_more_peers_than_there_may_be_breaks_the_protocol() {
         pair.with(0, |sessions, ctx| {
             sessions.opened(ctx, IDS[1], PeerId::from_bytes([2; 32]));
         });
-        // A million ranges, which is sixteen times as many as there may be peers.
+        // Query a million ranges, which is 16 times the maximum number of peers.
         let mut ranges = vec![Range::ALL];
         for _ in 0..5 {
             let parts = |range: &Range| (0..16).map(|n| range.part(n)).collect::<Vec<_>>();
@@ -466,7 +466,7 @@ fn lists_and_messages_are_bounded() {
 #[test]
 fn an_entry_that_is_known_is_not_verified_again() {
     let known = entry(1, 0, 0, 0, false);
-    // A wrong signature tells whether it was looked at.
+    // A corrupted signature reveals whether the signature is verified.
     let mut wire = postcard::to_stdvec(&known).unwrap();
     *wire.last_mut().unwrap() ^= 1;
     let signed: SignedPeerEntry = postcard::from_bytes(&wire).unwrap();

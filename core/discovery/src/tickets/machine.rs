@@ -1,4 +1,4 @@
-//! Which peers the gates of this node judge, and by what.
+//! The state machine that tracks peers' tickets and the admission decisions of this node's gates.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -11,120 +11,124 @@ use smalti_base::time::{Duration, Instant, WallTime};
 
 use super::{Expiration, Mark, Marks, TicketClass};
 
-/// A peer is asked for the tickets of a class no more often than this, however often it changes them.
+/// The minimum interval between two requests for a peer's tickets of one class, even if they change
+/// more often.
 const ASK_AT_MOST_EVERY: Duration = Duration::from_secs(1);
-/// A peer that is not in the catalog is remembered for this long, with what was decided on it.
+/// How long the decisions on a peer are retained while the peer is not in the catalog.
 const STRANGER_FOR: Duration = Duration::from_secs(600);
-/// The most peers that are remembered while they are not in the catalog. A further one takes the place of the oldest.
+/// The maximum number of tracked peers that are not in the catalog. The oldest is evicted first.
 const STRANGERS_MAX: usize = 4_096;
-/// Expirations are by the wall clock, which may be set: it is looked at so often, at least.
+/// The maximum interval between two readings of the wall clock, which determines expiry and can
+/// jump.
 const LOOK_AT_CLOCK_EVERY: Duration = Duration::from_secs(60);
-/// Tickets that let nobody in are judged again after this at first, and then after twice as long each time: some begin to count later, and the clock may have been wrong.
+/// The initial backoff for validating rejected tickets again, which doubles each time. A ticket may
+/// become valid later, or the clock may have been wrong.
 const JUDGE_AGAIN_FIRST: Duration = Duration::from_secs(1);
-/// The same at most.
+/// The maximum backoff for validating rejected tickets again.
 const JUDGE_AGAIN_MAX: Duration = Duration::from_secs(60);
 
-/// Names a gate of this node.
+/// The id of a gate of this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GateId(pub u64);
 
-/// The tickets that a peer has shown, by their class.
+/// The tickets that a peer has presented, by class.
 pub type Shown = BTreeMap<TicketClass, Arc<[Bytes]>>;
 
-/// Everything that can happen around tickets.
+/// An input of the ticket state machine.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// The wall clock reads this. Given before anything else that happens at a moment.
+    /// The current wall time. The driver provides it before all other inputs of an instant.
     Wall(WallTime),
-    /// There is a gate that judges by tickets of these classes, all of which it asks for.
+    /// A gate has been opened.
     Opened {
-        /// Its name, which no other has had.
+        /// The id of the gate, which has not been used before.
         gate: GateId,
-        /// The classes.
+        /// The ticket classes that the gate requires. A peer needs a ticket of each.
         classes: BTreeSet<TicketClass>,
     },
-    /// The gate is gone.
+    /// The gate has been closed.
     Closed(GateId),
-    /// The gate is to decide on a peer, and to go on doing so.
+    /// A gate needs a decision on a peer, which is kept up to date from now on.
     Wanted {
-        /// Which.
+        /// The gate.
         gate: GateId,
-        /// On whom.
+        /// The peer.
         peer: PeerId,
-        /// The peer's tickets as the catalog names them; `None` where it does not know the peer.
+        /// The peer's ticket versions from the catalog, or `None` if the peer is not in the
+        /// catalog.
         marks: Option<Marks>,
     },
-    /// The catalog says something else of a peer's tickets.
+    /// A peer's ticket versions in the catalog have changed.
     Marked {
-        /// Whose.
+        /// The peer.
         peer: PeerId,
-        /// As in [`Wanted`](Self::Wanted).
+        /// The new ticket versions, or `None` if the peer is not in the catalog.
         marks: Option<Marks>,
     },
-    /// The answer to [`Output::Ask`].
+    /// The result of [`Output::Ask`].
     Answered {
-        /// The peer that was asked.
+        /// The peer whose tickets were requested.
         peer: PeerId,
-        /// For which tickets.
+        /// The requested class.
         class: TicketClass,
-        /// The mark that they had by then.
+        /// The version for which the tickets were requested.
         mark: Mark,
-        /// What it has shown; `None` where it cannot be reached or does not answer.
+        /// The presented tickets, or `None` if the peer is unreachable or did not respond.
         tickets: Option<Arc<[Bytes]>>,
     },
-    /// The gate judges by other keys than before.
+    /// The validation keys of the gate have changed.
     KeysChanged(GateId),
-    /// The answer to [`Output::Judge`].
+    /// The result of [`Output::Judge`].
     Judged {
-        /// By which gate.
+        /// The gate.
         gate: GateId,
-        /// Who.
+        /// The peer.
         peer: PeerId,
-        /// Until when it is admitted; `None` where it is refused.
+        /// The expiry of the peer's admission, or `None` if the peer is rejected.
         admitted: Option<Expiration>,
     },
 }
 
-/// Everything that is to be done about tickets.
+/// An output of the ticket state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Ask a peer for its tickets. Answered by [`Input::Answered`].
+    /// Request a peer's tickets, and report the result with [`Input::Answered`].
     Ask {
-        /// Whom.
+        /// The peer.
         peer: PeerId,
-        /// For which.
+        /// The class to request.
         class: TicketClass,
-        /// Their mark.
+        /// The version of the tickets according to the catalog.
         mark: Mark,
     },
-    /// Let a gate judge the tickets of a peer. Answered at once by [`Input::Judged`].
+    /// Validate a peer's tickets, and immediately report the result with [`Input::Judged`].
     Judge {
-        /// Which gate.
+        /// The gate whose validators must be used.
         gate: GateId,
-        /// Whose tickets.
+        /// The peer.
         peer: PeerId,
-        /// The tickets, of all classes that the gate asks for.
+        /// The peer's tickets of all classes that the gate requires.
         tickets: Shown,
     },
-    /// A gate has decided otherwise on a peer.
+    /// A gate's decision on a peer has changed.
     Decided {
-        /// Which gate.
+        /// The gate.
         gate: GateId,
-        /// On whom.
+        /// The peer.
         peer: PeerId,
-        /// What it has decided.
+        /// The new decision.
         decision: Decision,
     },
 }
 
-/// What a gate has decided on a peer.
+/// A gate's admission decision on a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// Nothing: the peer is not in the catalog, or has not answered.
+    /// The peer is not in the catalog or has not presented its tickets yet.
     Undecided,
-    /// It is let in.
+    /// The peer is admitted.
     Admitted,
-    /// It has no ticket that the gate takes, or none any more.
+    /// The peer has no ticket that the gate currently accepts.
     Refused,
 }
 
@@ -137,11 +141,11 @@ struct Gate {
 #[derive(Clone, Copy, Debug)]
 struct Standing {
     decision: Decision,
-    /// Where it is admitted: until when.
+    /// The expiry of the admission, if the peer is admitted.
     expires: Expiration,
-    /// How often it was refused in a row.
+    /// The number of consecutive rejections.
     refusals: u32,
-    /// When the same tickets are judged again.
+    /// The time at which the same tickets are validated again.
     again_at: Option<Instant>,
 }
 
@@ -154,24 +158,24 @@ impl Standing {
     };
 }
 
-/// What is known of one peer's tickets.
+/// The ticket state of one peer.
 #[derive(Debug)]
 struct Holder {
     marks: Option<Marks>,
-    /// Since when the catalog does not know it.
+    /// The time since which the peer has been absent from the catalog.
     stranger_since: Option<Instant>,
     gates: BTreeSet<GateId>,
     classes: BTreeMap<TicketClass, Known>,
 }
 
-/// What is known of a peer's tickets of one class.
+/// The state of a peer's tickets of one class.
 #[derive(Debug)]
 struct Known {
-    /// What it has shown last, and the mark that it was asked for.
+    /// The most recently presented tickets, and the version for which they were requested.
     shown: Option<(Mark, Arc<[Bytes]>)>,
-    /// It is being asked, for the tickets of this mark.
+    /// The version for which a request is in flight.
     asked: Option<Mark>,
-    /// Not before this.
+    /// The earliest time of the next request.
     ask_at: Instant,
     failures: u32,
     last: Option<Attempt>,
@@ -197,28 +201,29 @@ impl Known {
     }
 }
 
-/// See the [module](super).
+/// The state machine that fetches tickets and tracks admission. See the [module
+/// documentation](super).
 pub struct Machine {
     rng: ChaCha8Rng,
     backoff: Backoff,
-    /// What the wall clock has read last, and when.
+    /// The monotonic time and the value of the last wall clock reading.
     wall: (Instant, WallTime),
     gates: BTreeMap<GateId, Gate>,
     holders: BTreeMap<PeerId, Holder>,
-    /// Those that the catalog does not know, by when it did last.
+    /// The peers that are absent from the catalog, ordered by the start of their absence.
     strangers: BTreeSet<(Instant, PeerId)>,
-    /// Those that are admitted, by the end of that.
+    /// The admitted peers, ordered by the expiry of their admission.
     expirations: BTreeSet<(WallTime, GateId, PeerId)>,
-    /// When there may be something to do about whom.
+    /// The times at which a peer may need a request, a validation or eviction.
     deadlines: BTreeSet<(Instant, PeerId)>,
     outputs: VecDeque<Output>,
 }
 
 impl Machine {
-    /// There is no gate yet.
+    /// Creates a state machine without gates.
     ///
     /// # Panics
-    /// Never: the delays are in order.
+    /// Never panics, because the backoff parameters are valid constants.
     #[must_use]
     pub fn new(rng: ChaCha8Rng) -> Self {
         let (first, max) = (Duration::from_secs(1), Duration::from_secs(30));
@@ -260,27 +265,27 @@ impl Machine {
         {
             self.forget(oldest);
         }
-        let Some(judge) = self.gates.get_mut(&gate) else {
+        let Some(state) = self.gates.get_mut(&gate) else {
             return;
         };
-        judge.peers.entry(peer).or_insert(Standing::UNDECIDED);
+        state.peers.entry(peer).or_insert(Standing::UNDECIDED);
         let holder = self.holders.entry(peer).or_insert_with(|| Holder {
             marks: None,
             stranger_since: None,
             gates: BTreeSet::new(),
             classes: BTreeMap::new(),
         });
-        for class in &judge.classes {
+        for class in &state.classes {
             holder.classes.entry(*class).or_insert_with(Known::new);
         }
-        self.mark(now, peer, marks);
+        self.update_version_tags(now, peer, marks);
         let holder = self.holders.get_mut(&peer);
         if holder.is_some_and(|holder| holder.gates.insert(gate)) {
             self.judge(gate, peer);
         }
     }
 
-    fn mark(&mut self, now: Instant, peer: PeerId, marks: Option<Marks>) {
+    fn update_version_tags(&mut self, now: Instant, peer: PeerId, marks: Option<Marks>) {
         let Some(holder) = self.holders.get_mut(&peer) else {
             return;
         };
@@ -297,14 +302,16 @@ impl Machine {
         }
         self.pursue(now, peer);
         if is_back {
-            // Gates could not judge the peer while it was not in the catalog. A peer that is let in is not judged again, however often it leaves the catalog and comes back.
+            // Gates could not validate the peer while it was absent from the catalog. An admitted
+            // peer is not validated again, regardless of how often it leaves and re-enters the
+            // catalog.
             self.judge_if(peer, |it| {
                 it.decision != Decision::Admitted && it.again_at.is_none_or(|at| at <= now)
             });
         }
     }
 
-    /// Lets those gates judge the peer of whose decision `is_due` says so.
+    /// Requests validation of `peer` by each gate whose state satisfies `is_due`.
     fn judge_if(&mut self, peer: PeerId, is_due: impl Fn(&Standing) -> bool) {
         let gates = self.holders.get(&peer).map(|it| it.gates.iter().copied());
         let gates: Vec<GateId> = gates.into_iter().flatten().collect();
@@ -316,7 +323,7 @@ impl Machine {
         }
     }
 
-    /// Asks the peer for the tickets that it has changed, and lets gates judge those that it has no longer.
+    /// Requests the peer's changed tickets, and validates the peer again if it has removed tickets.
     fn pursue(&mut self, now: Instant, peer: PeerId) {
         let Some(holder) = self.holders.get_mut(&peer) else {
             return;
@@ -327,7 +334,7 @@ impl Machine {
         let mut given_up = BTreeSet::<TicketClass>::new();
         for (class, known) in &mut holder.classes {
             let Some(mark) = marks.get(*class) else {
-                // A node that names none has none: nobody asks it.
+                // A node that announces no tickets of this class has none, so no request is needed.
                 let had_any = known
                     .shown
                     .take()
@@ -357,7 +364,7 @@ impl Machine {
         self.judge_by(peer, &given_up);
     }
 
-    /// Lets all gates judge the peer that ask for tickets of one of `classes`.
+    /// Requests validation of `peer` by each gate that requires one of `classes`.
     fn judge_by(&mut self, peer: PeerId, classes: &BTreeSet<TicketClass>) {
         let Some(holder) = self.holders.get(&peer) else {
             return;
@@ -372,22 +379,23 @@ impl Machine {
         }
     }
 
-    /// Lets the gate judge the peer, once it has shown all that the gate asks for.
+    /// Requests validation of `peer` by `gate`, if the peer's tickets of all required classes are
+    /// known.
     fn judge(&mut self, gate: GateId, peer: PeerId) {
-        let (Some(judge), Some(holder)) = (self.gates.get(&gate), self.holders.get(&peer)) else {
+        let (Some(state), Some(holder)) = (self.gates.get(&gate), self.holders.get(&peer)) else {
             return;
         };
-        let shown = judge.classes.iter().map(|class| {
+        let shown = state.classes.iter().map(|class| {
             let (_, tickets) = holder.classes.get(class)?.shown.as_ref()?;
             Some((*class, tickets.clone()))
         });
         if let Some(tickets) = shown.collect::<Option<Shown>>() {
-            let judge = Output::Judge {
+            let output = Output::Judge {
                 gate,
                 peer,
                 tickets,
             };
-            self.outputs.push_back(judge);
+            self.outputs.push_back(output);
         }
     }
 
@@ -402,7 +410,7 @@ impl Machine {
         let Some(known) = known.and_then(|holder| holder.classes.get_mut(&class)) else {
             return;
         };
-        // An answer to an earlier question says nothing of the tickets that it has now.
+        // The response to an earlier request does not describe the peer's current tickets.
         if known.asked != Some(mark) {
             return;
         }
@@ -421,7 +429,8 @@ impl Machine {
             known.ask_at = now + self.backoff.delay(known.failures, &mut self.rng);
         }
         if let Some(tickets) = tickets {
-            // It has some that it does not show to this node. It may do so later, so that it is asked again.
+            // If the peer withholds its tickets from this node, it may present them later. Storing
+            // the default version causes another request.
             let mark = if has_any { mark } else { Mark::default() };
             known.shown = Some((mark, tickets));
             self.judge_by(peer, &BTreeSet::from([class]));
@@ -456,7 +465,7 @@ impl Machine {
         }
     }
 
-    /// Takes note of what the gate says of the peer's tickets.
+    /// Records the result of a validation.
     fn judged(&mut self, now: Instant, gate: GateId, peer: PeerId, admitted: Option<Expiration>) {
         let standing = self.gates.get_mut(&gate);
         let Some(standing) = standing.and_then(|gate| gate.peers.get_mut(&peer)) else {
@@ -479,9 +488,11 @@ impl Machine {
         self.decide(gate, peer, Decision::Refused, Expiration::Never);
     }
 
-    /// Ends what has expired, unless another ticket has begun to count.
+    /// Revokes expired admissions, and validates the peers again in case another ticket has become
+    /// valid.
     ///
-    /// Safety: a ticket lets in until it expires and no longer, whether or not its holder can be asked for another.
+    /// Safety: a ticket never admits its holder after it has expired, even if the holder cannot be
+    /// reached for a new one.
     fn expire(&mut self) {
         let (_, wall) = self.wall;
         while let Some(&(at, gate, peer)) = self.expirations.first()
@@ -519,7 +530,7 @@ impl Machine {
         Some(holder)
     }
 
-    /// Forgets a peer that the catalog has not known for long.
+    /// Evicts a peer that is absent from the catalog.
     fn forget(&mut self, peer: PeerId) {
         let Some(holder) = self.remove(peer) else {
             return;
@@ -549,7 +560,7 @@ impl smalti_base::Machine for Machine {
             }
             Input::Closed(gate) => self.close(gate),
             Input::Wanted { gate, peer, marks } => self.want(now, gate, peer, marks),
-            Input::Marked { peer, marks } => self.mark(now, peer, marks),
+            Input::Marked { peer, marks } => self.update_version_tags(now, peer, marks),
             Input::Answered {
                 peer,
                 class,
@@ -564,7 +575,8 @@ impl smalti_base::Machine for Machine {
                     if holder.is_some_and(|holder| holder.marks.is_some()) {
                         self.judge(gate, peer);
                     } else {
-                        // Nobody judges it before it is back in the catalog, and by the former keys nobody is let in.
+                        // The peer cannot be validated until it is back in the catalog, and the old
+                        // keys must not admit it.
                         self.decide(gate, peer, Decision::Undecided, Expiration::Never);
                     }
                 }
@@ -614,12 +626,12 @@ impl smalti_base::Machine for Machine {
                 let holder = self.holders.get(peer);
                 assert!(
                     holder.is_some_and(|holder| holder.gates.contains(id)),
-                    "a gate decides on a peer that is not in mind"
+                    "a gate has a decision on an untracked peer"
                 );
                 let is_admitted = standing.decision == Decision::Admitted;
                 assert!(
                     is_admitted || standing.expires == Expiration::Never,
-                    "what is not admitted does not expire"
+                    "only admissions have an expiry"
                 );
                 assert!(
                     !standing.expires.is_over(self.wall.1),
@@ -627,12 +639,12 @@ impl smalti_base::Machine for Machine {
                 );
                 if let Expiration::At(at) = standing.expires {
                     let expiration = (at, *id, *peer);
-                    assert!(self.expirations.contains(&expiration), "it never expires");
+                    assert!(self.expirations.contains(&expiration), "an admission is missing from the expiry index");
                 }
             }
         }
         let strangers = self.holders.values().filter(|it| it.marks.is_none());
-        assert_eq!(strangers.count(), self.strangers.len(), "a stale stranger");
+        assert_eq!(strangers.count(), self.strangers.len(), "the index of absent peers is stale");
         let known = self.gates.values().flat_map(|gate| gate.peers.values());
         let expiring = known.filter(|it| it.expires != Expiration::Never).count();
         assert_eq!(expiring, self.expirations.len(), "a stale expiration");

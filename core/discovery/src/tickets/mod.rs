@@ -1,18 +1,23 @@
-//! Tickets: what a node shows to be let in by those that ask for proof of who it is.
+//! Tickets, the credentials that a node presents to peers that require authorization.
 //!
-//! The catalog names the classes of a node's tickets, and for each a [`Mark`] that changes with them. The tickets themselves are not in it, where
-//! others could copy them. A *gate* lets peers in by their tickets. Each producer, consumer, group, function handler and function caller that requires tickets has one.
-//! The gate asks the holder over a connection on which the holder has proved its key. So a ticket that names its holder is of no use to others.
+//! The catalog lists the classes of a node's tickets, each with a [`Mark`] that changes whenever
+//! the tickets do. The catalog does not contain the tickets themselves, because other nodes could
+//! copy them.
 //!
-//! [`Machine`] keeps in mind whom the gates of this node judge, asks for tickets when their mark changes, and ends what has expired. A gate that was
-//! asked about a peer has decided on it or not: undecided is a state of its own, in which the peer is neither let in nor turned away.
+//! A *gate* admits peers based on their tickets. Each producer, consumer, group, function handler
+//! and function caller that requires tickets has one. The gate requests the tickets over a
+//! connection on which the holder has proved its key, so a ticket that names its holder is useless
+//! to other nodes.
+//!
+//! [`Machine`] tracks the peers of this node's gates, fetches tickets when their version changes,
+//! and revokes expired admissions. `Undecided` is a separate state, in which the peer is neither
+//! admitted nor rejected. A decision remains in effect during a fetch, until it expires.
 //!
 //! ```text
-//!               the mark is another                 the answer, judged
-//!   Undecided ---------------------> asked for it ----------------------> Admitted or Refused
-//!                                          ^                                   |
-//!                                          +----- the mark is another ---------+   what was decided stands meanwhile,
-//!                                                                                  until it expires
+//!              version changes             tickets validated
+//!   Undecided -----------------> fetching -------------------> Admitted or Refused
+//!                                   ^                                   |
+//!                                   +--------- version changes ---------+
 //! ```
 
 mod machine;
@@ -27,20 +32,20 @@ use serde::{Deserialize, Serialize};
 use smalti_base::wire::Alpn;
 pub use ticket::{Expiration, Mark, Marks, Ticket, TicketClass};
 
-/// The protocol by which tickets are shown.
+/// The protocol for requesting a peer's tickets.
 pub const TICKETS_ALPN: Alpn = Alpn::new("/smalti/tickets/1");
-/// The most tickets of one class that a node shows, and the most classes.
+/// The maximum number of tickets per class, and the maximum number of classes per node.
 pub const TICKETS_MAX: usize = 32;
-/// The most bytes that the tickets of one class have together.
+/// The maximum total size of a node's tickets of one class, in bytes.
 pub const TICKET_BYTES_MAX: usize = 64 << 10;
-/// The longest message, in bytes: all tickets of a class, with their lengths.
+/// The maximum size of a message in bytes, which fits all tickets of a class and their lengths.
 pub const MESSAGE_LEN_MAX: usize = TICKET_BYTES_MAX + 256;
 
-/// The question, and the answer. Each comes once.
+/// A message of the ticket protocol. Each link carries one request and one response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
-    /// Show the tickets of this class.
+    /// A request for the tickets of a class.
     Ask(TicketClass),
-    /// These. None where the holder has none for whoever asks.
+    /// The requested tickets. The list is empty if the holder has none for the requester.
     Show(Vec<Bytes>),
 }

@@ -1,4 +1,4 @@
-//! One machine, step by step, and random runs beside a model.
+//! Step-by-step tests of one state machine, and randomized tests against a model.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,14 +21,14 @@ fn class() -> TicketClass {
     TicketClass::from("jwt")
 }
 
-/// A machine, and the world around it: a ticket is a number, and says until which second it counts.
+/// A state machine and its driver. A ticket is the number of the second at which it expires.
 struct Case {
     machine: Machine,
     now: Instant,
-    /// How far the wall clock is ahead of that.
+    /// The offset of the wall clock from `now`.
     wall: Duration,
     asked: Vec<(PeerId, TicketClass)>,
-    /// The mark of the latest question, which is the one that is answered.
+    /// The version of the latest request, which is used for the response.
     asked_for: Mark,
     judged: usize,
     decided: Vec<Decision>,
@@ -125,7 +125,7 @@ impl Case {
         self.machine.check_invariants();
     }
 
-    /// Time passes until then, with all that is due.
+    /// Advances time to `second`, and handles all timeouts until then.
     fn pass_to(&mut self, second: u64) {
         let end = Instant::ZERO + SECOND * u32::try_from(second).unwrap();
         while let Some((at, _)) = self.machine.poll_timeout()
@@ -163,7 +163,7 @@ fn a_ticket_lets_in_until_it_expires() {
     assert_eq!(
         (case.asked(), case.judged),
         (0, 2),
-        "another ticket could count by now, and nobody has to be asked for it"
+        "the known tickets are validated again on expiry, without a request"
     );
 }
 
@@ -175,7 +175,7 @@ fn a_renewal_disconnects_nobody_and_one_that_is_late_lets_in_again() {
     case.pass_to(67);
     case.input(says(marks(200)));
     case.pass_to(80);
-    // What was decided stands while the peer is asked.
+    // The decision remains in effect while the new tickets are fetched.
     assert_eq!(
         (case.asked(), case.decided()),
         (2, vec![Decision::Admitted])
@@ -187,11 +187,11 @@ fn a_renewal_disconnects_nobody_and_one_that_is_late_lets_in_again() {
     case.input(shows(300));
     assert_eq!(case.decided(), [Decision::Admitted]);
     case.input(says(Some(Marks::default())));
-    assert_eq!(case.decided(), [Decision::Refused], "it has none any more");
+    assert_eq!(case.decided(), [Decision::Refused], "the peer has removed its tickets");
     assert_eq!(
         case.asked(),
         1,
-        "nobody is asked for what the catalog does not name"
+        "tickets that the catalog does not list are not requested"
     );
 }
 
@@ -213,7 +213,7 @@ fn who_was_refused_by_a_wrong_clock_is_let_in_once_it_is_right() {
     case.input(shows(10_000));
     assert_eq!(case.decided(), [Decision::Refused]);
     case.pass_to(600);
-    assert!(case.judged < 20, "judged {} times", case.judged);
+    assert!(case.judged < 20, "validated {} times", case.judged);
     case.wall = Duration::ZERO;
     case.pass_to(661);
     assert_eq!(case.decided(), [Decision::Admitted]);
@@ -230,7 +230,7 @@ fn a_peer_that_comes_and_goes_is_not_judged_each_time() {
         case.input(says(marks(9_999)));
     }
     assert_eq!(case.judged, 1);
-    // By other keys it is, when it is back.
+    // After a key change, the peer is validated again when it returns.
     case.input(says(None));
     case.input(Input::KeysChanged(GATE));
     assert_eq!(case.decided(), [Decision::Admitted, Decision::Undecided]);
@@ -280,10 +280,10 @@ fn a_holder_that_does_not_answer_is_asked_less_and_less_and_stays_undecided() {
     }
     assert!(
         (20..60).contains(&times),
-        "asked {times} times in ten minutes"
+        "{times} requests in ten minutes"
     );
     assert_eq!(case.decided(), []);
-    // One that changes its tickets all the time is asked once a second.
+    // A peer that changes its tickets constantly receives one request per second.
     let mut case = Case::new();
     case.input(wants(marks(9_999)));
     for n in 0..100 {
@@ -346,7 +346,7 @@ fn a_peer_that_the_catalog_does_not_know_is_forgotten_after_a_while() {
     assert_eq!(case.decided(), [Decision::Admitted]);
     case.input(says(None));
     case.pass_to(599);
-    assert_eq!(case.decided(), [], "it may be gone from the catalog alone");
+    assert_eq!(case.decided(), [], "the peer may still be connected although it is not in the catalog");
     case.pass_to(601);
     assert_eq!(case.decided(), [Decision::Undecided]);
     case.input(wants(marks(9_999)));
@@ -379,8 +379,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 proptest! {
-    /// Whatever has happened: no peer is let in by a ticket that has expired, which the machine's invariants say; and once the peer answers again, what is
-    /// decided is what its last ticket says.
+    /// An expired ticket never admits a peer, which the state machine's invariants check. Once the
+    /// peer responds again, the decision matches its latest ticket.
     #[test]
     fn what_is_decided_is_what_the_last_ticket_says(steps in steps()) {
         let mut case = Case::new();

@@ -1,4 +1,4 @@
-//! The ticket, and what the catalog says of it.
+//! Tickets, and their representation in the catalog.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,23 +11,32 @@ use smalti_base::wire;
 
 use crate::PeerEntry;
 
-/// Names the kind of a ticket, and so who understands it.
+/// The id of a ticket format, which determines the validators that receive a ticket.
 pub type TicketClass = UniqueId;
 
-/// Something opaque that a node shows to be let in.
+/// An opaque credential that a node presents to be admitted by its peers.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub mod tickets { pub use smalti_discovery::tickets::*; } }
+/// use smalti::tickets::{Expiration, Ticket, TicketClass};
+///
+/// let ticket = Ticket::new(TicketClass::from("invitation"), "open sesame");
+/// assert_eq!(ticket.expires, Expiration::Never);
+/// ```
 #[derive(Clone, PartialEq, Eq)]
 pub struct Ticket {
-    /// Its kind.
+    /// The class of the ticket.
     pub class: TicketClass,
-    /// What it says, for those that judge it.
+    /// The credential that is passed to validators.
     pub data: Bytes,
-    /// Until when it counts, as far as its holder knows: by this it is renewed. Those that judge the ticket read that from
-    /// the ticket itself.
+    /// The expiry according to the holder, which is used to schedule renewals. Validators determine
+    /// the expiry from `data` instead.
     pub expires: Expiration,
 }
 
 impl Ticket {
-    /// A ticket that counts for ever, as far as its holder knows.
+    /// Creates a ticket that its holder considers to be valid indefinitely.
     pub fn new(class: TicketClass, data: impl Into<Bytes>) -> Self {
         Self {
             class,
@@ -36,7 +45,7 @@ impl Ticket {
         }
     }
 
-    /// The same, which counts until then.
+    /// Sets the expiry that the holder uses to schedule renewals.
     #[must_use]
     pub const fn expiring_at(mut self, at: WallTime) -> Self {
         self.expires = Expiration::At(at);
@@ -51,31 +60,35 @@ impl fmt::Debug for Ticket {
     }
 }
 
-/// Until when something counts, by the wall clock of whoever judges it.
+/// The end of a ticket's validity, according to the wall clock of the node that checks it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Expiration {
-    /// Until then, and no longer.
+    /// The ticket is valid until this time, exclusively.
     At(WallTime),
-    /// For ever.
+    /// The ticket never expires.
     Never,
 }
 
 impl Expiration {
-    /// Whether it is over at `now`.
+    /// Returns `true` if the expiry is at or before `now`.
     #[must_use]
     pub fn is_over(self, now: WallTime) -> bool {
         matches!(self, Self::At(at) if at <= now)
     }
 }
 
-/// Stands in the catalog for a node's tickets of one class: it changes whenever they do, and tells nothing of them.
+/// An opaque version tag for a node's tickets of one class. The tag changes whenever the tickets
+/// do, and reveals nothing about them.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Mark([u8; 4]);
 
 impl Mark {
-    /// The mark of these tickets, each with its number. `run` is secret and drawn anew for each run of the node: without it whoever reads the catalog could test guesses at a ticket.
+    /// Computes the version tag of `tickets`, each of which has a serial number.
+    ///
+    /// `run` is a secret salt that is generated for each run of the node. Without it, any reader of
+    /// the catalog could test guesses of a ticket.
     #[must_use]
     pub fn of<'a>(run: &[u8; 16], tickets: impl Iterator<Item = (u64, &'a Bytes)>) -> Self {
         let tickets: Vec<_> = tickets.map(|(it, data)| (it.to_le_bytes(), data)).collect();
@@ -88,30 +101,32 @@ impl Mark {
     }
 }
 
-/// The first bytes of a class: enough to tell those of one node apart, and four times shorter in each announcement.
+/// A prefix of a class id. It is sufficient to distinguish the classes of one node, and takes a
+/// quarter of the space in each announcement.
 type ShortClass = [u8; 8];
 
-/// The classes of a node's tickets, each with its mark, as its entry in the catalog has them.
+/// The version tag of each of a node's ticket classes, as stored in its catalog entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Marks(BTreeMap<ShortClass, Mark>);
 
 impl Marks {
-    /// The number under which they are in an entry.
+    /// The number of the catalog entry extension that holds this value.
     pub const EXTENSION: u16 = 3;
 
-    /// What `entry` says. What cannot be read names no tickets.
+    /// Decodes the value from `entry`. A missing or malformed extension means that there are no
+    /// tickets.
     #[must_use]
     pub fn of(entry: &PeerEntry) -> Self {
         entry.extension(Self::EXTENSION)
     }
 
-    /// The mark of the tickets of this class; `None` where there are none.
+    /// Returns the version tag of `class`, or `None` if the node has no tickets of that class.
     #[must_use]
     pub fn get(&self, class: TicketClass) -> Option<Mark> {
         self.0.get(&Self::shorten(class)).copied()
     }
 
-    /// The same, but for the tickets of one class.
+    /// Sets or removes the version tag of `class`.
     #[must_use]
     pub fn with(mut self, class: TicketClass, mark: Option<Mark>) -> Self {
         match mark {
@@ -121,7 +136,7 @@ impl Marks {
         self
     }
 
-    /// As they are in an entry; `None` where there are no tickets.
+    /// Encodes the value for the catalog entry. Returns `None` if there are no tickets.
     pub fn to_bytes(&self) -> Option<Bytes> {
         let bytes = wire::encode(self).expect("a map of bytes can always be encoded");
         (!self.0.is_empty()).then(|| bytes.into())

@@ -14,8 +14,9 @@ use super::{CallRefusal, Key, Repeats};
 pub(super) const PAUSE: Backoff =
     Backoff::exponential(Duration::from_millis(10), Duration::from_secs(1));
 
-/// The maximum number of running calls of one caller or dispatcher. A connection has a limited number
-/// of streams, so the calls of a slow function would otherwise block those of other functions.
+/// The maximum number of running calls of one caller or dispatcher. A connection has a limited
+/// number of streams, so the calls of a slow function would otherwise block those of other
+/// functions.
 pub const RUNNING_MAX: usize = 1_024;
 
 /// The reason why a call or a job has ended without an answer.
@@ -23,11 +24,11 @@ pub const RUNNING_MAX: usize = 1_024;
 pub enum Failure {
     /// No handler was reachable.
     Unavailable,
-    /// All handlers have refused the call.
+    /// All handlers refused the call.
     Rejected(CallRefusal),
     /// All handlers were full.
     Busy,
-    /// The deadline passed while a handler had the call.
+    /// The deadline passed while a handler was processing the call.
     TimedOut,
     /// The handler was lost, and may have run the function.
     Unknown,
@@ -52,13 +53,14 @@ pub struct Attempt {
     pub may_wait: bool,
     /// The first attempt at this handler, if a call with an idempotency key is repeated.
     pub first: Option<(Incarnation, Instant)>,
-    /// Whether a routing key has selected the handler. An error may then be specific to that key.
+    /// Whether the handler was selected by a routing key. An error may then be specific to that
+    /// key.
     pub is_routed: bool,
     /// The time by which the connection must be established.
     pub connect_by: Instant,
     /// The deadline of the call.
     pub deadline: Instant,
-    /// When a suspicion of the handler ends the attempt.
+    /// The phases in which the attempt is cancelled if its handler is suspected.
     pub redirect: Redirect,
 }
 
@@ -87,9 +89,9 @@ impl Attempt {
 pub enum Redirect {
     /// The call must stay with its handler.
     Never,
-    /// Only until the request has been sent.
+    /// The attempt may move until the request has been sent.
     BeforeSending,
-    /// Also while the function may be running.
+    /// The attempt may move even while the function is running.
     Always,
 }
 
@@ -103,7 +105,10 @@ impl Redirect {
         )
     }
 
-    /// Safety: a suspected handler may be alive, so only idempotent work may leave it once sent.
+    /// Returns the policy for a call or job.
+    ///
+    /// Safety: a suspected handler may be alive, so only idempotent work may move after it was
+    /// sent.
     pub(super) fn of(may_run_again: bool, pool: &Pool) -> Self {
         match may_run_again || mutant!(pool, SuspicionCancelsCall) {
             true => Self::Always,
@@ -112,7 +117,7 @@ impl Redirect {
     }
 }
 
-/// The end of an attempt without an answer.
+/// The reason why an attempt ended without an answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Setback {
     /// The request was not sent, because the handler is unreachable or suspected.
@@ -123,7 +128,8 @@ pub enum Setback {
     Refused(CallRefusal),
     /// The request was sent, and was cancelled because the handler is suspected.
     Suspected,
-    /// The request was sent to this run of the handler's node at this time, and the stream failed.
+    /// The stream failed after the request was sent. The tuple holds the incarnation of the
+    /// handler's node and the time of sending.
     Lost((Incarnation, Instant), Failure),
     /// The deadline has passed while the handler had the request.
     TimedOut,
@@ -132,7 +138,7 @@ pub enum Setback {
 /// The next action for a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Make an attempt. Report its end to [`Pool::end`], and a setback to [`Router::report`].
+    /// Start an attempt. Report its end to [`Pool::end`], and any error to [`Router::report`].
     Send(Attempt),
     /// Wait for this long, or until a new handler appears.
     Wait(Duration),
@@ -153,7 +159,7 @@ pub struct Options {
     pub route: Option<Digest>,
 }
 
-/// Decides where a call is sent next, and when it fails.
+/// The state machine that selects the handler of each attempt and decides when a call fails.
 #[derive(Debug)]
 pub struct Router {
     options: Options,
@@ -166,7 +172,7 @@ pub struct Router {
     excluded: BTreeSet<PeerId>,
     full: BTreeSet<PeerId>,
     overflowing: BTreeSet<PeerId>,
-    /// Whether a setback since the last pause may be temporary.
+    /// Whether an error since the last pause may be transient.
     may_succeed: bool,
     must_pause: bool,
     pauses: u32,
@@ -318,7 +324,7 @@ impl Router {
             Setback::Unreachable | Setback::Refused(CallRefusal::Busy) if is_repeated => {
                 self.must_pause = true;
             }
-            // The handler cannot tell what became of the first attempt.
+            // The handler does not know the outcome of the first attempt.
             Setback::Refused(_) if is_repeated => self.is_over = true,
             Setback::Refused(CallRefusal::Forgotten) => self.end_with(Failure::Unknown),
             Setback::Unreachable => self.exclude(peer),

@@ -1,4 +1,4 @@
-//! What callers and handlers say to each other, and what the catalog says of functions.
+//! The wire messages of the RPC protocol, and the catalog extension that lists a node's functions.
 
 use std::collections::BTreeMap;
 
@@ -14,34 +14,34 @@ use smalti_discovery::{EntryVersion, PeerEntry};
 
 use crate::datum::{Datum, DecodeError};
 
-/// The protocol of calls.
+/// The ALPN of the RPC protocol.
 pub const FUNCTIONS_ALPN: Alpn = Alpn::new("/smalti/functions/1");
-/// The longest request, reply or error, encoded, in bytes.
+/// The maximum size in bytes of an encoded request, reply or error.
 pub const PAYLOAD_LEN_MAX: usize = 16 << 20;
-/// The longest message that is no payload, in bytes: it may describe types.
+/// The maximum size in bytes of a control message, which may contain schemas.
 pub const CALL_LEN_MAX: usize = 128 << 10;
 
-/// Names a call to its handler, so that it knows a repetition.
+/// An idempotency key, which lets a handler recognize a retry of a call.
 pub type Key = [u8; 16];
 
-/// One thing that is said. Payloads follow as they are.
+/// A control message. Payloads follow their control message without further encoding.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
     /// The caller's first message. The request follows.
     Call(Box<Call>),
-    /// The handler has not begun, and never will.
+    /// The handler has not started the function and will not start it.
     Refused(CallRefusal),
-    /// The types of what follows, where the caller has others.
+    /// The schemas of the replies and errors that follow. Sent only if the caller has other types.
     Described(Types),
-    /// A reply follows, and more after it.
+    /// A reply follows, and it is not the last one.
     Item,
     /// The last reply follows.
     Last,
     /// No more replies follow.
     End,
-    /// An error of the application follows, and nothing else.
+    /// An application error follows, and then the stream ends.
     Failed,
-    /// The function has run, and there is no reply that could be sent. Nothing follows.
+    /// The function has run, but its reply cannot be sent. Nothing follows.
     NoReply,
     /// Requests the next free slot of a handler, without committing a job to that handler.
     Reserve {
@@ -57,24 +57,25 @@ pub enum Message {
     },
 }
 
-/// What is wanted, but for the request.
+/// The header of a call, which precedes the request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Call {
     /// The function.
     pub function: FunctionId,
-    /// The fingerprint of its types, as the caller has them.
+    /// The digest of the caller's request, reply and error types.
     pub schema: Digest,
-    /// The type of the request, where the handler is known to have other types.
+    /// The schema of the request, if the handler is known to have other types.
     pub request: Option<Described>,
-    /// How many bytes the request has.
+    /// The size of the request in bytes.
     pub len: u32,
-    /// How long the caller still waits. Not until when: clocks differ.
+    /// The time until the caller's deadline. It is a duration because the nodes' clocks differ.
     pub left: Duration,
-    /// How many earlier attempts were lost after a handler may have begun them. Refused attempts do not count.
+    /// The number of earlier attempts that were lost after a handler may have started them. Refused
+    /// attempts do not count.
     pub attempt: u32,
-    /// Its name, where it has one.
+    /// The idempotency key, if the call has one.
     pub key: Option<Key>,
-    /// It was sent before, and nobody knows what became of it.
+    /// The first attempt, if this call is a retry and the outcome of that attempt is unknown.
     pub repeats: Option<Repeats>,
     /// The version of the caller's catalog entry that announced its current tickets, or `None` if
     /// it has no tickets. The handler does not reject the call based on older tickets.
@@ -86,32 +87,32 @@ pub struct Call {
 /// An earlier attempt of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Repeats {
-    /// The run of the handler's node that it was sent to.
+    /// The incarnation of the handler's node that the attempt was sent to.
     pub run: Incarnation,
-    /// How long ago that was.
+    /// The time since the attempt was sent.
     pub ago: Duration,
 }
 
-/// The types of what a handler says.
+/// The reply and error types of a handler.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Types {
-    /// Of replies.
+    /// The reply type.
     pub reply: Described,
-    /// Of errors.
+    /// The error type.
     pub error: Described,
 }
 
-/// A type, for whoever may have another one in its place.
+/// The description of a type, for a peer that may use a different type.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Described {
-    /// Its fingerprint.
+    /// The schema digest.
     digest: Digest,
-    /// Its schema; empty where it has none.
+    /// The encoded schema, which is empty if the type has no description.
     schema: Bytes,
 }
 
 impl Described {
-    /// This type.
+    /// Returns the description of `D`.
     #[must_use]
     pub fn of<D: Datum>() -> Self {
         let schema = D::description().and_then(Schema::to_bytes);
@@ -121,36 +122,38 @@ impl Described {
         }
     }
 
-    /// How long the description is, in bytes.
+    /// Returns the size of the encoded schema in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.schema.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether the type has no schema.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.schema.is_empty()
     }
 
-    /// Reads a value of this type as a `D`.
+    /// Decodes a value of the described type as a `D`.
     ///
     /// # Errors
-    /// Where the two differ too much, or nobody has described this one: the encoding has no names in it, so that it could be read as something else.
+    /// Fails if the bytes are malformed, if the types are incompatible, or if the types differ and
+    /// this one has no schema. The encoding contains no field names, so it could be misinterpreted
+    /// without a schema.
     pub fn read<D: Datum>(&self, bytes: Bytes) -> Result<D, DecodeError> {
         if self.digest == D::schema() {
             return D::decode(bytes);
         }
         if self.is_empty() {
             return Err(DecodeError::custom(
-                "it is of another type, which is not described",
+                "the value has a different type, which has no schema description",
             ));
         }
         let schema = Schema::from_bytes(&self.schema).map_err(DecodeError::Codec)?;
         D::decode_as(bytes, &schema)
     }
 
-    /// Where a `D` differs from this type first; `None` where that is not known.
+    /// Returns the first difference between `D` and the described type, if one is known.
     #[must_use]
     pub fn difference<D: Datum>(&self) -> Option<Difference> {
         let schema = Schema::from_bytes(&self.schema).ok()?;
@@ -158,68 +161,71 @@ impl Described {
     }
 }
 
-/// Why a handler has not begun.
+/// The reason why a handler refused a call without starting the function.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallRefusal {
-    /// The node does not serve the function (any more).
+    /// The node does not serve the function, or no longer serves it.
     #[error("the node does not serve this function")]
     UnknownFunction,
-    /// It has as many calls as it may, and as many wait as may.
-    #[error("the handler has no room for another call")]
+    /// The handler has reached its concurrency limit and cannot queue the call.
+    #[error("the handler is at capacity")]
     Busy,
-    /// The caller's node has no ticket that the handler takes.
+    /// The caller's node has no ticket that the handler accepts.
     #[error("the handler does not accept this node")]
     Rejected,
-    /// The handler's type cannot read the request.
+    /// The handler cannot decode the request as its own request type.
     #[error("the handler cannot read the request: {0}")]
     IncompatibleSchema(Difference),
-    /// The handler's node has restarted since the first attempt, or no longer keeps outcomes from that time. So it cannot tell whether the function has run.
-    #[error("the handler does not know what became of an earlier attempt")]
+    /// The handler cannot determine whether an earlier attempt has run. Its node has restarted
+    /// since the first attempt, or it no longer retains outcomes from that time.
+    #[error("the handler does not know the outcome of an earlier attempt")]
     Forgotten,
-    /// The handler has other types, and needs to know that of the request.
-    #[error("the handler has other types")]
+    /// The handler has different types, and requires the schema of the request.
+    #[error("the handler has different types and requires the request's schema")]
     SchemaRequired,
-    /// The function gives several replies, and keeps none for repetitions.
-    #[error("a function with several replies takes no keys")]
+    /// The function streams its replies and does not store them, so it does not support idempotency
+    /// keys.
+    #[error("a function with streaming replies does not support idempotency keys")]
     KeyRefused,
     /// The idempotency key has already been used for a different request.
     #[error("the idempotency key has already been used for a different request")]
     KeyReused,
 }
 
-/// The functions that a node serves, with the fingerprints of their types, as its entry in the catalog has them.
+/// The functions that a node serves and the digests of their types, as listed in the node's catalog
+/// entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offered(BTreeMap<FunctionId, Digest>);
 
 impl Offered {
-    /// The number under which they are in an [entry](PeerEntry::extensions).
+    /// The key of this list among the [extensions](PeerEntry::extensions) of an entry.
     pub const EXTENSION: u16 = smalti_discovery::FUNCTIONS_EXTENSION;
 
-    /// What `entry` says. What cannot be read names no functions.
+    /// Returns the functions that `entry` lists. The result is empty if the list cannot be decoded.
     #[must_use]
     pub fn of(entry: &PeerEntry) -> Self {
         entry.extension(Self::EXTENSION)
     }
 
-    /// These.
+    /// Creates a list of functions.
     #[must_use]
     pub fn new(functions: impl IntoIterator<Item = (FunctionId, Digest)>) -> Self {
         Self(functions.into_iter().collect())
     }
 
-    /// The fingerprint of a function's types, if it is served.
+    /// Returns the digest of a function's types, if the node serves the function.
     #[must_use]
     pub fn get(&self, function: &FunctionId) -> Option<Digest> {
         self.0.get(function).copied()
     }
 
-    /// All of them.
+    /// Returns the ids of all functions.
     pub fn functions(&self) -> impl Iterator<Item = FunctionId> {
         self.0.keys().copied()
     }
 
-    /// As they are in an entry; `None` where there are none.
+    /// Encodes the list for a catalog entry, or returns `None` if the list is empty.
     pub fn to_bytes(&self) -> Option<Bytes> {
         let bytes = wire::encode(self).expect("a map of ids can always be encoded");
         (!self.0.is_empty()).then(|| bytes.into())

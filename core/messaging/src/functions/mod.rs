@@ -9,11 +9,11 @@
 //!                Last, reply                     the only reply
 //!                Item, reply, ..  End            any number of replies
 //!                Item, reply, ..  Failed, error  the application's error, after any replies
-//!                Item, reply, ..  NoReply        the function has run, but its reply cannot be sent
+//!                Item, reply, ..  NoReply        the function ran, but its reply cannot be sent
 //! ```
 //!
-//! A caller cancels a call by stopping the stream. A dispatcher that waits for a free slot starts the
-//! stream with `Reserve`, and sends `Call` after the handler has answered `Reserved`.
+//! A caller cancels a call by stopping the stream. A dispatcher that waits for a free slot starts
+//! the stream with `Reserve`, and sends `Call` after the handler has answered `Reserved`.
 //!
 //! | Module | Decides |
 //! | --- | --- |

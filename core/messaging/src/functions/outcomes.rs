@@ -1,4 +1,4 @@
-//! Whether a call is a repetition of another, which the handler has begun or done already.
+//! Deduplication of calls that have an idempotency key.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,26 +10,30 @@ use smalti_base::time::{Duration, Instant};
 
 use super::{Key, Repeats};
 
-/// How long outcomes are kept.
+/// The time for which outcomes are retained.
 pub const KEPT_FOR: Duration = Duration::from_secs(120);
-/// So many, at most.
+/// The maximum number of retained outcomes.
 const COUNT_MAX: usize = 4_096;
-/// So many bytes together, at most.
+/// The maximum total size of the retained outcomes in bytes.
 const BYTES_MAX: usize = 16 << 20;
 
-/// A repetition may have been on its way for so long.
+/// The maximum time that a retry is assumed to spend in transit.
 const DELAY_MAX: Duration = Duration::from_secs(30);
 
-/// The outcomes of one function's calls that have a key, in one run of the node. `T` is the record of a call. It is kept from the call's beginning, so that a repetition also finds a call that is still under way.
+/// The outcomes of one function's calls that have an idempotency key, in one incarnation of the
+/// node.
+///
+/// `T` is the record of a call. It is stored when the call starts, so that a retry also finds a
+/// call that is still running.
 #[derive(Debug)]
 pub struct Outcomes<T> {
     run: Incarnation,
     /// The digest of each call's request, and its record.
     known: BTreeMap<(PeerId, Key), (Digest, T)>,
-    /// Those that are done, in order: when, which, and how many bytes.
+    /// The completion time, key and outcome size of each completed call, oldest first.
     done: VecDeque<(Instant, (PeerId, Key), usize)>,
     bytes: usize,
-    /// When the latest call was done that is forgotten.
+    /// The completion time of the most recently evicted call.
     forgotten_at: Option<Instant>,
     /// The last time at which a call was recorded or completed.
     used_at: Option<Instant>,
@@ -37,21 +41,22 @@ pub struct Outcomes<T> {
     mutant: Option<Mutant>,
 }
 
-/// What a handler knows of a call.
+/// The result of looking up a call.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Known<T> {
-    /// It is new: it is to be begun, and this is kept of it.
+    /// The call is new. Its record has been stored, and the handler must start it.
     New,
-    /// It was begun, and this is what was kept.
+    /// The call has already started. The value is its record.
     Begun(T),
-    /// It may have been begun in an earlier run of the node, or long ago.
+    /// The call may have started in an earlier incarnation of the node, or its outcome may have
+    /// been evicted.
     Forgotten,
     /// The key belongs to a different request.
     Conflict,
 }
 
 impl<T: Clone> Outcomes<T> {
-    /// None yet, in this run of the node.
+    /// Creates an empty table for the incarnation `run` of the node.
     #[must_use]
     pub const fn new(run: Incarnation) -> Self {
         Self {
@@ -80,9 +85,9 @@ impl<T: Clone> Outcomes<T> {
         self.used_at
     }
 
-    /// Takes note of a call that has `arrived` then, of which `kept` is kept where it is new.
+    /// Looks up a call that was received at `arrived`, and stores `kept` if the call is new.
     ///
-    /// Safety: what this run of the node cannot know to be new is not begun again.
+    /// Safety: a call is started only if this incarnation of the node can prove that it is new.
     pub fn take(
         &mut self,
         now: Instant,
@@ -100,7 +105,8 @@ impl<T: Clone> Outcomes<T> {
             };
         }
         if let Some(Repeats { run, ago }) = repeats {
-            // The earliest time at which the first attempt can have been sent. It counts from `arrived`, not from `now`: the repetition may have waited here for long.
+            // The earliest time at which the first attempt can have been sent. It is computed from
+            // `arrived` instead of `now`, because the retry may have been queued for a long time.
             let first = arrived - ago - DELAY_MAX;
             let may_be_forgotten = self.forgotten_at.is_some_and(|at| at >= first);
             let is_of_before = run != self.run && !mutant!(self, CallOfFormerRunBegun);
@@ -113,7 +119,7 @@ impl<T: Clone> Outcomes<T> {
         Known::New
     }
 
-    /// A call is done; its outcome has so many bytes.
+    /// Records that a call has completed with an outcome of `bytes` bytes.
     pub fn done(&mut self, now: Instant, call: (PeerId, Key), bytes: usize) {
         self.done.push_back((now, call, bytes));
         self.bytes += bytes;
@@ -197,7 +203,7 @@ mod tests {
             outcomes.take(second(104), second(104), call(1), None, other),
             Known::Conflict
         );
-        // It has never come.
+        // The first attempt never arrived.
         assert_eq!(
             outcomes.take(
                 second(104),
@@ -208,13 +214,13 @@ mod tests {
             ),
             Known::New
         );
-        // The handler that was there before may have begun it, however short ago that was.
+        // The previous incarnation may have started the call, no matter how recently it was sent.
         let before = again(Incarnation::from_bytes([2; 16]), 0);
         assert_eq!(
             outcomes.take(second(104), second(104), call(3), before, (REQUEST, "d")),
             Known::Forgotten
         );
-        // It has come in time, and waited until the first was forgotten.
+        // The retry arrived in time, but was queued until the first outcome had been evicted.
         assert_eq!(
             outcomes.take(
                 second(230),
@@ -225,7 +231,7 @@ mod tests {
             ),
             Known::Forgotten
         );
-        // It was done, and is forgotten.
+        // The call completed, and its outcome has been evicted.
         let late = outcomes.take(
             second(300),
             second(300),

@@ -43,7 +43,8 @@ const RETRY_BUDGET: u32 = 10 * RETRY_COST;
 
 /// The handlers that one caller may use at this moment.
 pub struct Candidates<'a> {
-    /// The handlers that satisfy the caller's predicates and ticket requirements, in ascending order.
+    /// The handlers that satisfy the caller's predicates and ticket requirements, in ascending
+    /// order.
     pub handlers: &'a [PeerId],
     /// The peers that the failure detector suspects.
     pub suspects: &'a BTreeSet<PeerId>,
@@ -59,7 +60,7 @@ impl std::fmt::Debug for Candidates<'_> {
     }
 }
 
-/// The result of an attempt, as far as it concerns the health of the handler.
+/// The effect of an attempt on the health of its handler.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Health {
     /// The handler has replied.
@@ -120,7 +121,8 @@ impl Handler {
     }
 }
 
-/// The handler of an idempotency key, and the run of its node and the time of the first attempt.
+/// The handler of an idempotency key, with its node's incarnation and the time of the first
+/// attempt.
 type Pin = (PeerId, Option<(Incarnation, Instant)>);
 
 /// The state that all callers and dispatchers of one function on a node share.
@@ -181,8 +183,8 @@ impl Pool {
 
     /// Compares `peer` with the other handlers, so that errors which all return eject none of them.
     ///
-    /// An outlier has a run of failures whose probability is below 1 in 8,192 at the others' failure
-    /// rate, or a failure rate that exceeds twice the others' by 30 percentage points.
+    /// An outlier has a run of failures whose probability is below 1 in 8,192 at the others'
+    /// failure rate, or a failure rate that exceeds twice the others' by 30 percentage points.
     fn is_outlier(&self, peer: &PeerId) -> bool {
         let Some(own) = self.handlers.get(peer) else {
             return false;
@@ -319,7 +321,8 @@ impl Pool {
         self.retry_budget = (self.retry_budget + 1).min(RETRY_BUDGET);
     }
 
-    /// Returns whether a retry is allowed. If handlers fail from overload, retries add to it.
+    /// Debits one retry from the budget, and returns whether the retry is allowed. The budget
+    /// prevents retries from amplifying an overload.
     pub(super) fn spend_retry(&mut self) -> bool {
         let left = self.retry_budget.checked_sub(RETRY_COST);
         self.retry_budget = left.unwrap_or(self.retry_budget);
@@ -328,7 +331,8 @@ impl Pool {
 }
 
 /// Returns the peer with the highest hash for `route`. Adding or removing a peer moves only the
-/// routes of that peer (Thaler and Ravishankar, *A Name-Based Mapping Scheme for Rendezvous*, 1996).
+/// routes of that peer (Thaler and Ravishankar, *A Name-Based Mapping Scheme for Rendezvous*,
+/// 1996).
 pub(super) fn rendezvous(route: &[u8], peers: &[PeerId]) -> Option<PeerId> {
     let weight = |peer: &PeerId| Digest::of("rendezvous of a call 1", &[route, peer.as_bytes()]);
     peers.iter().copied().max_by_key(weight)

@@ -1,7 +1,7 @@
 //! The state machine of a dispatcher, which assigns jobs to workers with a free slot.
 //!
-//! A job never queues at a worker. The scheduler *reserves* the next free slot of each worker that is
-//! new or full, and selects the job only when a reservation is granted (the late binding of
+//! A job never queues at a worker. The scheduler *reserves* the next free slot of each worker that
+//! is new or full, and selects the job only when a reservation is granted (the late binding of
 //! Ousterhout et al., *Sparrow*, 2013). A worker grants reservations in FIFO order, so several
 //! dispatchers share it fairly.
 
@@ -72,7 +72,7 @@ struct Worker {
     reservation: Reservation,
     /// The end of the [`FIRST_ANSWER`] period, unless the worker has answered.
     awaited_until: Instant,
-    /// The number of consecutive setbacks.
+    /// The number of consecutive failed attempts and reservations.
     setbacks: u32,
     paused_until: Instant,
 }
@@ -88,7 +88,8 @@ impl Worker {
     }
 }
 
-/// Decides when each job starts on which worker, and when it fails. See the [module](self).
+/// The state machine that assigns jobs to workers and decides when they fail. See the
+/// [module](self).
 #[derive(Debug)]
 pub struct Scheduler {
     settings: Settings,
@@ -148,7 +149,7 @@ impl Scheduler {
         }
     }
 
-    /// Handles the result of a reservation: the number of further free slots, or a setback.
+    /// Handles the result of a reservation, which is the number of further free slots or an error.
     pub fn reserved(&mut self, now: Instant, peer: PeerId, result: Result<u32, Setback>) {
         let worker = self.workers.entry(peer).or_default();
         worker.awaited_until = Instant::ZERO;
@@ -187,7 +188,7 @@ impl Scheduler {
             _ => worker.back_off(now),
         }
         let loss = match setback {
-            // The job waits aside, so that it cannot block the jobs behind it.
+            // The job waits in a separate queue, so that it cannot block later jobs.
             Setback::Refused(CallRefusal::IncompatibleSchema(_)) => {
                 let at = now + PAUSE.nth(job.rejections);
                 job.rejections = job.rejections.saturating_add(1);
@@ -272,7 +273,8 @@ impl Scheduler {
         std::mem::take(&mut self.actions)
     }
 
-    /// Starts jobs until no worker has a free slot, and reserves a slot at each worker without credit.
+    /// Starts jobs until no worker has a free slot, and reserves a slot at each worker without
+    /// credit.
     fn assign(&mut self, now: Instant, pool: &mut Pool, candidates: &Candidates<'_>) {
         let mut peers = pool.healthiest(now, candidates, &BTreeSet::new());
         let new = || Worker {

@@ -333,7 +333,7 @@ fn removing_a_handler_moves_only_its_routes() {
 fn latencies(seed: u64, calls_per_s: u64) -> [u64; 2] {
     let ids: Vec<PeerId> = (0..8).map(|n| PeerId::from_bytes([n; 32])).collect();
     let mut pool = Pool::new(ChaCha8Rng::seed_from_u64(seed));
-    // When each place of each handler is free.
+    // The time at which each slot of each handler becomes free.
     let mut free = vec![[0_u64; 8]; 8];
     let mut ends = BinaryHeap::new();
     let mut seen = [Vec::new(), Vec::new()];
@@ -376,7 +376,7 @@ fn latencies(seed: u64, calls_per_s: u64) -> [u64; 2] {
 #[test]
 fn one_slow_handler_of_eight_hardly_matters() {
     for seed in 0..5 {
-        // Half of what eight can do.
+        // The rate is half the capacity of eight handlers.
         let [before, after] = latencies(seed, 6_400);
         assert!(before <= 15, "{before} ms");
         assert!(after <= 55, "{after} ms");

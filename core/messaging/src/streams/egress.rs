@@ -1,24 +1,28 @@
-//! How fast a consumer is sent to: a token bucket, kept as the time at which it would be full again (the generic
-//! cell rate algorithm, ITU-T I.371).
+//! The egress rate limit of a subscription.
+//!
+//! The limiter is a token bucket that stores only the time at which the bucket is full again (the
+//! generic cell rate algorithm, ITU-T I.371).
 
 use smalti_base::time::{Duration, Instant};
 
-/// What may be sent at once after a pause, as a time at the full rate.
+/// The burst size, expressed as a duration at the full rate.
 pub const BURST: Duration = Duration::from_millis(50);
 
-/// Limits the bytes of one consumer. Bytes are spent after the fact: what is sent last within the burst may exceed
-/// it, and is made up for before more is sent. So in any time `t` no more is sent than `rate * (t + BURST)`, and one
-/// piece.
+/// The rate limiter of one consumer.
+///
+/// Bytes are charged after they are sent, so the last write of a burst may exceed the limit and
+/// delays the next write accordingly. In any interval `t`, at most `rate * (t + BURST)` bytes plus
+/// one write are sent.
 #[derive(Clone, Copy, Debug)]
 pub struct Egress {
     /// Bytes per second, at least one.
     rate: u64,
-    /// When all that was sent would have been, at the full rate.
+    /// The time at which all charged bytes would have been sent at the full rate.
     paid: Instant,
 }
 
 impl Egress {
-    /// Nothing has been sent. `rate` is in bytes per second; zero counts as one.
+    /// Creates a limiter for `rate` bytes per second. Zero is treated as one.
     #[must_use]
     pub const fn new(rate: u64) -> Self {
         Self {
@@ -27,21 +31,21 @@ impl Egress {
         }
     }
 
-    /// When more may be sent; in the past where it may be now.
+    /// Returns the earliest time of the next write, which may be in the past.
     #[must_use]
     pub fn ready_at(&self) -> Instant {
         let burst = u64::try_from(BURST.as_nanos()).unwrap_or(u64::MAX);
         Instant::from_nanos(self.paid.as_nanos().saturating_sub(burst))
     }
 
-    /// How many bytes make up a burst, at least one.
+    /// Returns the burst size in bytes, which is at least one.
     #[must_use]
     pub fn burst_len(&self) -> usize {
         let len = u128::from(self.rate) * BURST.as_nanos() / 1_000_000_000;
         usize::try_from(len).unwrap_or(usize::MAX).max(1)
     }
 
-    /// So many bytes are being sent.
+    /// Charges a write of `bytes` bytes.
     pub fn spend(&mut self, now: Instant, bytes: usize) {
         // Rounded up, so that the rate is never exceeded in the long run.
         let nanos = (bytes as u128 * 1_000_000_000).div_ceil(u128::from(self.rate));
@@ -58,8 +62,8 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// From any piece on and for any time: no more than the rate allows, a burst and one piece. And all of
-        /// the rate can be used.
+        /// No interval exceeds the rate by more than one burst and one write, and the full rate can
+        /// be reached.
         #[test]
         fn no_more_than_the_rate_is_sent_and_no_less_is_possible(
             rate in 1..10_000_000u64,

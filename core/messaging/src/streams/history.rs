@@ -35,26 +35,30 @@ pub use self::replay::{Replay, Selects};
 pub use self::scan::{Batch, Found, Scan, Step};
 use super::{Beginning, Place};
 
-/// The most bytes that are kept unless another number is given: 256 MiB.
+/// The default size limit of an in-memory history, 256 MiB.
 const BYTES_MAX: u64 = 256 << 20;
-/// The most bytes that are kept on disk unless another number is given: 1 GiB.
+/// The default size limit of a durable history, 1 GiB.
 const STORED_BYTES_MAX: u64 = 1 << 30;
 
-/// How much a producer keeps of what it has sent, and where. All limits hold at once.
+/// The retention policy of a producer, which lets late or slow consumers replay past messages.
 ///
+/// A history is stored [in memory](Self::last) or [on disk](Self::durable). The oldest messages are
+/// removed when any limit is exceeded.
+///
+/// # Examples
 /// ```
+/// # mod smalti { pub use smalti_messaging::streams::history as streams; }
 /// use std::time::Duration;
-/// # use smalti_messaging::streams::history::History;
+/// use smalti::streams::History;
 ///
 /// let history = History::last(100_000)
 ///     .within(Duration::from_secs(3_600))
 ///     .max_bytes(64 << 20);
-/// # let _ = history;
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct History {
-    /// What it is called on disk; `None` where it is in memory.
+    /// The name on disk, or `None` for an in-memory history.
     #[doc(hidden)]
     pub name: Option<String>,
     messages: u64,
@@ -63,7 +67,9 @@ pub struct History {
 }
 
 impl History {
-    /// Keeps the last `messages` messages in memory, one at least, of any age, and of 256 MiB together at most.
+    /// Creates an in-memory history of the last `messages` messages. Zero is treated as one.
+    ///
+    /// By default, the size limit is 256 MiB and there is no age limit.
     pub const fn last(messages: u64) -> Self {
         Self {
             name: None,
@@ -73,20 +79,33 @@ impl History {
         }
     }
 
-    /// What is kept for those who were sent a state, until they have caught up.
+    /// Returns the default history of a producer with a fold, from which views catch up after
+    /// receiving the state.
     #[doc(hidden)]
     pub const fn beside_a_state() -> Self {
         Self::last(1_000_000).max_bytes(BYTES_MAX / 4)
     }
 
-    /// Keeps 1 GiB of messages on disk, in the node's data directory, under a name of up to 64 letters, digits, `-` and `_`, which belongs to one producer at a time. The
-    /// producer has them again after a restart.
+    /// Creates a history that is stored in the node's data directory and survives restarts.
     ///
-    /// Messages are written every 100 ms; `synced` waits for that. A crash takes those that were not written: consumers may have had some of
-    /// them. A disk that is too slow, full, or fails holds up the producer once 64 MiB wait for it.
+    /// The name consists of 1 to 64 ASCII letters, digits, `-` and `_`, and only one producer can
+    /// use it at a time. By default, the size limit is 1 GiB and there are no other limits.
     ///
-    /// Whole files are dropped, of 16 MiB as a rule, so that there may be some more than the limits say. Those of a history that is not used any more stay: stop the node and remove
-    /// `stream-NAME-*`.
+    /// Messages are synced every 100 ms, and `Producer::synced` waits until they are durable. A
+    /// crash loses the unsynced messages, some of which consumers may already have received. If the
+    /// disk is slow, full or failing, the producer applies backpressure once 64 MiB are unsynced.
+    ///
+    /// Retention removes whole files, usually of 16 MiB, so the history can exceed its limits
+    /// slightly. The files of an unused history are not removed. To delete them, stop the node and
+    /// remove `stream-NAME-*`.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub use smalti_messaging::streams::history as streams; }
+    /// use smalti::streams::History;
+    ///
+    /// let history = History::durable("orders").max_bytes(10 << 30);
+    /// ```
     pub fn durable(name: impl Into<String>) -> Self {
         Self {
             name: Some(name.into()),
@@ -96,13 +115,13 @@ impl History {
         }
     }
 
-    /// Keeps no more than the last `messages` messages, and one at least.
+    /// Sets the maximum number of retained messages. Zero is treated as one.
     pub const fn max_messages(mut self, messages: u64) -> Self {
         self.messages = if messages == 0 { 1 } else { messages };
         self
     }
 
-    /// Whether the history can be called so on disk.
+    /// Returns whether the name, if any, is valid for a durable history.
     #[doc(hidden)]
     pub fn has_good_name(&self) -> bool {
         let is_good = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
@@ -111,57 +130,79 @@ impl History {
             .is_none_or(|name| (1..=64).contains(&name.len()) && name.bytes().all(is_good))
     }
 
-    /// Keeps no message for longer than `age`, by the node's wall clock. Default: any age. On disk they go by files, each of which takes messages for an eighth of that time
-    /// at most.
+    /// Sets the maximum age of retained messages, measured with the node's wall clock.
+    ///
+    /// By default, there is no age limit. A durable history expires whole files, each of which
+    /// covers at most an eighth of `age`.
     pub const fn within(mut self, age: Duration) -> Self {
         self.age = age;
         self
     }
 
-    /// Keeps no more than `bytes` bytes, what keeping them takes included. The newest messages are there whatever the limits, up to 1 MiB of them, for consumers that
-    /// are about to catch up.
+    /// Sets the maximum size of the history in bytes, including overhead.
+    ///
+    /// The newest 1 MiB of messages is retained regardless of all limits, for consumers that have
+    /// almost caught up.
     pub const fn max_bytes(mut self, bytes: u64) -> Self {
         self.bytes = bytes;
         self
     }
 }
 
-/// Where a consumer begins with each producer that it meets for the first time.
+/// The position at which a consumer starts its first subscription to each producer.
 ///
-/// All but [`Now`](Self::Now) reach back as far as the producer keeps what it has sent
-/// (`with_history`), and begin with now where it keeps nothing.
+/// All variants except [`Now`](Self::Now) replay the producer's [`History`], up to its limits. If
+/// the producer has no history, they behave like `Now`.
 ///
-/// Whatever the choice: where a subscription is lost, the next one to that producer goes on where it ended, as far as the producer's history reaches back.
+/// Regardless of this setting, a consumer that loses a subscription resumes at its last position if
+/// the producer still retains those messages.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Start {
-    /// With what is sent after it has subscribed.
+    /// Receives only the messages that are sent after subscribing. This is the default.
     #[default]
     Now,
-    /// With the last so many messages of each producer. Those count too that the consumer's criteria do not choose.
+    /// Starts with this many of each producer's most recent messages. The count includes messages
+    /// that do not match the consumer's criteria.
     Last(u64),
-    /// Where another consumer stood, as its `position` says. Of producers that it had not met: with all that they
-    /// keep. If a producer no longer has the history that the position belongs to, the consumer
-    /// reports `ConsumerEvent::HistoryLost` and starts with the oldest retained message.
+    /// Resumes at a position that `Consumer::position` returned.
+    ///
+    /// For producers that the position does not include, the consumer starts with the oldest
+    /// retained message. If a producer no longer has the history that the position belongs to, the
+    /// consumer reports `ConsumerEvent::HistoryLost` and also starts with the oldest retained
+    /// message.
     After(Position),
-    /// With all that each producer keeps.
+    /// Starts with each producer's oldest retained message.
     Oldest,
 }
 
-/// Where a consumer stands with each of its producers. It can be stored, and is then the place to go on from: no two
-/// messages ever have the same.
+/// The position of a consumer in the sequence of each of its producers.
+///
+/// A position can be serialized, and passed to [`Start::After`] to resume later. It remains
+/// unambiguous across producer restarts, because no two messages have the same position.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub use smalti_messaging::streams::history as streams; }
+/// use smalti::streams::{Position, Start};
+///
+/// fn resume(checkpoint: Option<Position>) -> Start {
+///     checkpoint.map_or(Start::Oldest, Start::After)
+/// }
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Position(BTreeMap<PeerId, Place>);
 
 impl Position {
-    /// The number of the message of `producer` that comes next; `None` where nothing was received of it.
+    /// Returns the sequence number of the next message from `producer`, or `None` if the position
+    /// does not include that producer.
     #[must_use]
     pub fn next(&self, producer: &PeerId) -> Option<u64> {
         self.0.get(producer).map(|place| place.next)
     }
 
-    /// The consumer now stands here with `producer`.
+    /// Sets the position for `producer`.
     #[doc(hidden)]
     pub fn set(&mut self, producer: PeerId, place: Place) {
         self.0.insert(producer, place);
@@ -173,7 +214,7 @@ impl Position {
 }
 
 impl Start {
-    /// Where to begin with a producer that is not met before.
+    /// Returns the start position for a producer that the consumer has no position for.
     pub(crate) const fn beginning(&self) -> Beginning {
         match self {
             Self::Now => Beginning::Now,

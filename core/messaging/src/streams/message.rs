@@ -1,4 +1,4 @@
-//! What consumer and producer say to each other before messages flow.
+//! The control messages of the subscription protocol.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -9,162 +9,172 @@ use smalti_discovery::EntryVersion;
 
 use super::Criteria;
 
-/// The protocol of subscriptions.
+/// The ALPN of the subscription protocol.
 pub const STREAMS_ALPN: Alpn = Alpn::new("/smalti/streams/1");
 
-/// The longest [`Subscribe`] or [`Verdict`], in bytes.
+/// The maximum size in bytes of a [`Subscribe`] or [`SchemaCheck`].
 pub const HANDSHAKE_LEN_MAX: usize = 4_096;
-/// The longest [`Reply`], in bytes.
+/// The maximum size in bytes of a [`Reply`].
 pub const REPLY_LEN_MAX: usize = SCHEMA_LEN_MAX + HANDSHAKE_LEN_MAX;
 
-/// Tells the consumers of one node apart. Numbers start anew with each start of the node.
+/// The id of a consumer within its node. The numbering restarts when the node restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ConsumerNumber(pub u64);
 
-/// Names one life of a producer: its sequence numbers are comparable within it, and nowhere else.
+/// The id of one run of a producer. Sequence numbers are comparable only within a run.
 pub type ProducerInstance = UniqueId;
 
-/// What a consumer asks for: the first frame it sends, and the only one unless its type is [another](Reply::Described). When it finishes its half of the stream after that, it
-/// leaves in good order: it is sent what was queued for it, and no more.
+/// A subscription request.
+///
+/// The request is the only frame that a consumer sends, unless the [types
+/// differ](Reply::Described). To unsubscribe gracefully, the consumer finishes its half of the
+/// stream. The producer then sends the messages that are already queued and ends the subscription.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subscribe {
     /// The stream.
     pub stream: StreamId,
-    /// The fingerprint of the messages that the consumer decodes.
+    /// The schema digest of the consumer's message type.
     pub schema: Digest,
-    /// Which consumer of its node asks. A subscription takes the place of an earlier one of the same consumer.
+    /// The consumer's id. A new subscription replaces an earlier one of the same consumer.
     pub consumer: ConsumerNumber,
-    /// Which messages it wants; `None` for all.
+    /// The message filter, or `None` for all messages.
     pub criteria: Option<Criteria>,
 }
 
-/// What a consumer asks for, and where it is to begin.
+/// A subscription request with a start position.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubscribeFrom {
-    /// What it asks for.
+    /// The request.
     pub subscribe: Subscribe,
-    /// Where it is to begin.
+    /// The requested start position.
     pub beginning: Beginning,
     /// The version of the consumer's catalog entry that announced its current tickets, or `None` if
     /// it has no tickets. The producer does not reject the request based on older tickets.
     pub tickets: Option<EntryVersion>,
 }
 
-/// Where a subscription is to begin, as far as the producer keeps what it has sent.
+/// The requested start of a subscription, which is limited by the producer's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Beginning {
-    /// With what is sent from now on.
+    /// Starts with the next message that is sent.
     Now,
-    /// With the last so many messages.
+    /// Starts with this many of the most recent messages.
     Last(u64),
-    /// At this place. Where it is in a former life of the producer, of which nothing is left: with the oldest message.
+    /// Starts at this position, or with the oldest message if the position belongs to a run that is
+    /// no longer retained.
     At(Place),
-    /// With the oldest message.
+    /// Starts with the oldest retained message.
     Oldest,
-    /// With the state that the producer folds its messages into, of the type that this is the fingerprint of.
+    /// Starts with a snapshot of the producer's folded state, which must have this schema digest.
     State(Digest),
 }
 
-/// What a producer says between segments, in a [segment without messages](super::segment::marker).
+/// A control message between segments, which is sent as a [segment without
+/// messages](super::segment::marker).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Marker {
-    /// There is nothing for the consumer before the message `end` that it has not been sent.
+    /// The consumer has been sent all its messages before sequence number `end`.
     Until {
-        /// The sequence number of the message that comes next.
+        /// The sequence number of the next message.
         end: u64,
-        /// Whether what comes next is new: the consumer has had all that was kept for it.
+        /// Whether the consumer has caught up with the history, so that live messages follow.
         is_live: bool,
     },
-    /// The messages that follow were sent in another life of the producer.
+    /// The following messages belong to another run of the producer.
     Life {
-        /// Where it goes on.
+        /// The position at which the subscription continues.
         place: Place,
-        /// How many messages are missing before that.
+        /// The number of messages that are missing before that position.
         missing: u64,
-        /// The fingerprint of the messages.
+        /// The schema digest of the messages.
         schema: Digest,
-        /// Their schema, where it can be told.
+        /// The encoded schema, if the type has a description.
         description: Option<Bytes>,
     },
-    /// A part of the producer's state. It stands for all messages before the next one.
+    /// A chunk of the producer's folded state, which covers all messages before the next one.
     State {
-        /// The next bytes of its encoding.
+        /// The next bytes of the encoded state.
         part: Bytes,
-        /// Whether they are the last.
+        /// Whether this is the last chunk.
         is_last: bool,
     },
 }
 
-/// The producer's first frame, and the next where that is [`Described`](Self::Described) or [`Waiting`](Self::Waiting).
+/// The producer's reply to a request. Another reply follows [`Described`](Self::Described) and
+/// [`Waiting`](Self::Waiting).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// The producer's messages are of another schema than the consumer's, this one. The consumer answers with a [`Verdict`].
+    /// The producer's schema, if it differs from the consumer's. The consumer answers with a
+    /// [`SchemaCheck`].
     Described(Bytes),
-    /// Segments follow.
+    /// The subscription starts at this position, and segments follow.
     Accepted(Place),
-    /// All places are taken; another reply follows when one becomes free, or none ever will.
+    /// The producer is at capacity. Another reply follows when a slot becomes free or the request
+    /// is refused.
     Waiting {
-        /// The most consumers that the producer may have.
+        /// The producer's maximum number of consumers.
         max: u64,
     },
-    /// The stream ends here.
+    /// The request is refused, and the stream ends.
     Refused(SubscriptionRefusal),
 }
 
-/// Whether a consumer can read messages of another type than its own.
+/// The result of a consumer's compatibility check of the producer's schema.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Verdict {
-    /// It can read them: another reply follows. Some of them it cannot, where a difference is named.
+pub enum SchemaCheck {
+    /// The consumer can decode the messages, or only some of them if a difference is included.
+    /// Another reply follows.
     Readable(Option<Difference>),
-    /// It can read none. The stream stays open as long as both are there, so that the producer knows of the consumer.
+    /// The consumer cannot decode any message. The stream stays open until either side ends, so
+    /// that the producer can report the consumer.
     Unreadable(Difference),
 }
 
-/// A place in what a producer sends, right before a message.
+/// A position in a producer's sequence, immediately before a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Place {
-    /// The life of the producer that the sequence number belongs to.
+    /// The run of the producer that the sequence number belongs to.
     pub instance: ProducerInstance,
-    /// The sequence number of the message that comes next.
+    /// The sequence number of the next message.
     pub next: u64,
 }
 
-/// Why a producer does not accept a consumer.
+/// The reason why a producer refused a subscription.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum SubscriptionRefusal {
-    /// The node does not produce the stream (any more).
+    /// The node does not produce the stream, or no longer produces it.
     #[error("the node does not produce this stream")]
     UnknownStream,
     /// The producer and the consumer use different types for the stream, and the consumer cannot
     /// decode the producer's type. `remote` describes the peer's type.
     #[error("the consumer's type cannot read the producer's messages: {0}")]
     IncompatibleSchema(Difference),
-    /// The producer's predicate does not accept the consumer's node.
+    /// The consumer's node does not satisfy the producer's predicates or ticket requirements.
     #[error("the producer does not accept this node")]
     Rejected,
-    /// The producer has as many consumers as it may, and as many wait for a place as may.
-    #[error("the producer has no place for more than {max} consumers")]
+    /// The producer has the maximum number of consumers, and its waiting list is full.
+    #[error("the producer has reached its maximum of {max} consumers")]
     NoCapacity {
-        /// The most consumers it may have.
+        /// The producer's maximum number of consumers.
         max: u64,
     },
-    /// The producer is about to end.
+    /// The producer is shutting down.
     #[error("the producer is shutting down")]
     ShuttingDown,
-    /// The producer's consumers have as many different criteria as it evaluates.
-    #[error("the producer evaluates no more than {max} different criteria")]
+    /// The producer already evaluates the maximum number of distinct criteria.
+    #[error("the producer has reached its maximum of {max} distinct criteria")]
     TooManyCriteria {
-        /// The most that it evaluates.
+        /// The maximum number of distinct criteria.
         max: u64,
     },
-    /// The producer does not fold its messages into the state that the consumer asks for.
-    #[error("the producer keeps no state of this type")]
+    /// The producer does not fold its messages into the state type that the view requested.
+    #[error("the producer has no folded state of this type")]
     NoState,
 }
 
 impl SubscriptionRefusal {
-    /// The code under which this refusal closes the stream.
+    /// Returns the close code that corresponds to this refusal.
     #[must_use]
     pub const fn code(&self) -> CloseCode {
         match self {
@@ -209,7 +219,7 @@ mod tests {
             remote: "ü".repeat(9_999),
             local: "c".repeat(9_999),
         };
-        let verdict = Verdict::Unreadable(difference.shortened());
+        let verdict = SchemaCheck::Unreadable(difference.shortened());
         for encoded in [
             wire::encode(&from).unwrap(),
             wire::encode(&verdict).unwrap(),

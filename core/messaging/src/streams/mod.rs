@@ -1,21 +1,25 @@
-//! Streams: typed messages from producers to the consumers that find them in the catalog.
+//! The protocol and the sans-IO state machines of typed pub/sub.
 //!
-//! A *subscription* is one bidirectional stream on the connection of a pair of nodes for [`STREAMS_ALPN`], opened by
-//! the consumer. It sends one [`SubscribeFrom`]; the producer answers with a [`Reply`], or lets it wait and answers
-//! again. Where the two have different types, the producer describes its own first, and the consumer says with a [`Verdict`]
-//! whether it can read that. From then on [`segment`]s flow one way until the producer finishes or resets the stream, or the consumer
-//! stops it, or asks for its end by finishing its own half.
+//! A *subscription* is a bidirectional stream that a consumer opens on the [`STREAMS_ALPN`]
+//! connection to a producer's node:
 //!
-//! Two machines decide, one for each end: [`producer::Machine`] admits and drops consumers,
-//! [`consumer::Machine`] chooses and retries producers. Messages never pass through a machine.
+//! 1. The consumer sends a [`SubscribeFrom`].
+//! 2. If the message types differ, the producer sends its schema, and the consumer answers with a
+//!    [`SchemaCheck`].
+//! 3. The producer accepts or refuses with a [`Reply`]. If it is at capacity, it first puts the
+//!    consumer on its waiting list.
+//! 4. The producer sends [`segment`]s until it finishes or resets the stream. The consumer can stop
+//!    the stream, or finish its own half to unsubscribe gracefully.
 //!
-//! Invariants:
-//! - Messages of one producer arrive in the order of their sequence numbers, none twice in one life of the
-//!   consumer.
-//! - What is missing shows: sequence numbers leave no hole that is not counted ([`segment::Progress`]).
-//! - A producer that keeps what it has sent sends it to those who come late, or were too slow, by the same rules.
-//! - A producer never has more subscriptions than it may, nor two of one consumer.
-//! - A consumer has at most one subscription to each producer.
+//! The [`producer`] state machine admits and disconnects consumers. The [`consumer`] state machine
+//! selects producers and schedules retries. Messages never pass through either state machine.
+//!
+//! # Invariants
+//! - The messages of one producer arrive in sequence order, and a consumer receives none twice.
+//! - Every gap in the sequence is detected and counted ([`segment::Progress`]).
+//! - These rules also apply when a producer replays its history to a late or slow consumer.
+//! - A producer never exceeds its consumer limit, and has at most one subscription per consumer.
+//! - A consumer has at most one subscription per producer.
 
 pub mod consumer;
 pub mod criteria;
@@ -28,6 +32,6 @@ pub mod segment;
 pub use criteria::{Criteria, CriteriaError};
 pub use message::{
     Beginning, ConsumerNumber, HANDSHAKE_LEN_MAX, Marker, Place, ProducerInstance, REPLY_LEN_MAX,
-    Reply, STREAMS_ALPN, Subscribe, SubscribeFrom, SubscriptionRefusal, Verdict,
+    Reply, STREAMS_ALPN, Subscribe, SubscribeFrom, SubscriptionRefusal, SchemaCheck,
 };
 pub use smalti_base::backoff::{Backoff, BackoffError};

@@ -1,12 +1,12 @@
-//! The producer's side: who may subscribe, who has to leave, and when it is over.
+//! The producer's state machine, which admits consumers, disconnects slow ones and drains on close.
 //!
-//! The worker hands in what consumers ask for, together with the verdict of the application's predicates,
-//! and carries out what the machine decides. Messages go past the machine, through a queue that all
-//! subscriptions share; the machine hears only when the queue has become full, and looks at it from time to time
-//! until it no longer is.
+//! The worker reports each subscription request and whether the application's predicates accept it,
+//! and executes the outputs. Messages bypass the state machine, through a queue that all
+//! subscriptions share. The state machine is notified when the queue becomes full, and then
+//! inspects it periodically until it has free capacity.
 //!
-//! A consumer that asks while all places are taken is told to wait, and is answered in its turn when a place becomes
-//! free. So nobody asks again and again, and nobody who came later is served first.
+//! If the producer is at capacity, new consumers join a FIFO waiting list. Admission is therefore
+//! fair, and consumers do not need to poll.
 //!
 //! ```text
 //!             Retire                 last subscription ended, or drain timeout
@@ -23,35 +23,36 @@ use smalti_base::wire::CloseCode;
 use super::criteria::CRITERIA_MAX;
 use super::{ConsumerNumber, Criteria, ProducerInstance, Subscribe, SubscriptionRefusal};
 
-/// The most consumers of a producer, whatever it is configured to.
+/// The upper bound of [`Config::max_consumers`].
 pub const CONSUMERS_MAX: usize = 16_384;
-/// The most consumers that wait for a place, whatever a producer is configured to.
+/// The upper bound of [`Config::max_waiting`].
 pub const WAITING_MAX: usize = 1_024;
 
-/// The longest that a slow connection excuses a consumer, beyond the lag timeout.
+/// The maximum time by which a slow connection extends the lag timeout.
 const HIDDEN_MAX: Duration = Duration::from_secs(30);
 
-/// How often a full queue is looked at within the lag timeout: a consumer that is stuck is dropped after the timeout and
-/// at most this part of it more.
+/// The number of times that a full queue is inspected per lag timeout. A stuck consumer is
+/// disconnected at most one such interval after the timeout.
 const LOOKS_PER_TIMEOUT: u32 = 8;
 
-/// How a producer treats its consumers.
+/// The configuration of a producer.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Config {
-    /// The most consumers; at most [`CONSUMERS_MAX`], which is the default.
+    /// The maximum number of consumers. The default and upper bound is [`CONSUMERS_MAX`].
     pub max_consumers: usize,
-    /// The most consumers that wait for a place; at most [`WAITING_MAX`], which is the default. One that asks beyond is
-    /// refused, and asks again later.
+    /// The maximum length of the waiting list. The default and upper bound is [`WAITING_MAX`].
+    /// Further consumers are refused and retry later.
     pub max_waiting: usize,
-    /// Whether a consumer is dropped that holds up the others. Default: yes.
+    /// Whether a consumer that blocks the queue is disconnected. Defaults to `true`.
     pub disconnect_lagging: bool,
-    /// How long the queue may be full without a message leaving before those who hold it up are dropped. Default: 1 s.
+    /// The time for which a consumer may block a full queue without making progress. Defaults to 1
+    /// s.
     pub lag_timeout: Duration,
-    /// How long consumers are given to take what is queued when the producer ends. Default: 5 s. One that has not taken
-    /// all by then is told that it was too slow.
+    /// The time that consumers have to receive the queued messages when the producer closes.
+    /// Defaults to 5 s. Consumers that take longer are disconnected as too slow.
     pub drain_timeout: Duration,
-    /// Whether the producer keeps what it has sent. A consumer that would be dropped for holding up the others is then sent that, until it has caught up.
-    /// Default: no.
+    /// Whether the producer has a history. If so, a lagging consumer catches up from the history
+    /// instead of being disconnected. Defaults to `false`.
     pub keeps_history: bool,
 }
 
@@ -68,103 +69,106 @@ impl Default for Config {
     }
 }
 
-/// Names a subscription, or the request for one, within its producer.
+/// The id of a subscription or subscription request, which is unique within its producer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SubscriptionId(pub u64);
 
-/// What can happen to a producer.
+/// An input of the producer's state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
-    /// A consumer asks for a subscription.
+    /// A consumer requests a subscription.
     Subscribe {
-        /// The name of the request, never used before; the name of the subscription if there will be one.
+        /// The unique id of the request, and of the subscription if the request is accepted.
         id: SubscriptionId,
-        /// The consumer that asks.
+        /// The consumer's node.
         peer: PeerId,
-        /// What it asks for.
+        /// The request.
         request: Subscribe,
         /// Whether the application's predicates accept the peer.
         accepted: bool,
     },
-    /// A consumer is there that cannot read the messages, or not all of them.
+    /// A consumer cannot decode some or all of the messages.
     Differs {
         /// The consumer's node.
         peer: PeerId,
         /// The schema difference. `remote` describes the consumer's type.
         difference: Difference,
-        /// Whether it can read some.
+        /// Whether the consumer can decode some of the messages.
         is_readable: bool,
     },
-    /// Peers' entries have changed: the verdicts of the predicates now, for any of the subscribed peers.
+    /// The new predicate results for subscribed or waiting peers whose entries have changed.
     Verdicts(BTreeMap<PeerId, bool>),
-    /// A subscription's stream has ended, whoever has ended it. For subscriptions that the machine has ended
-    /// this may come or not. So does the stream of one that waits.
+    /// The stream of a subscribed or waiting consumer has ended. This input is optional if the
+    /// state machine ended the subscription.
     Ended(SubscriptionId),
-    /// A consumer leaves in good order: it is to get what is queued for it, and no more.
+    /// A consumer is unsubscribing gracefully, and receives only the messages that are already
+    /// queued.
     Leave(SubscriptionId),
-    /// The queue is full: nothing can be sent until a message leaves. Need not be said again before
-    /// [`Examined`](Self::Examined) has said that it no longer is.
+    /// The queue is full. This input need not be repeated until [`Examined`](Self::Examined) has
+    /// reported free capacity.
     QueueFull,
-    /// The answer to [`Output::Examine`].
+    /// The response to [`Output::Examine`].
     Examined {
         /// Whether the queue is full.
         full: bool,
-        /// The subscriptions that the oldest message in the queue waits for, each with its progress: a number
-        /// that changes whenever it takes something, be it a part of a message. And each with the time for which its connection
-        /// may hide that: it is waited for so much longer, up to 30 s.
+        /// The subscriptions that have not taken the oldest message. Each has a progress counter,
+        /// which changes whenever any bytes are sent, and the time for which its connection may
+        /// hide progress. That time extends the lag timeout by up to 30 s.
         waiting: Vec<(SubscriptionId, u64, Duration)>,
     },
-    /// The last handle is gone, or the node shuts down.
+    /// The last handle was dropped, or the node is shutting down.
     Retire,
 }
 
-/// What a producer wants done.
+/// An action for the producer's worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Begin a subscription: reply with the instance given here and the sequence number of the next message.
+    /// Start a subscription, and reply with `instance` and the sequence number of its first
+    /// message.
     Accept {
         /// The subscription.
         id: SubscriptionId,
-        /// The life of the producer that its sequence numbers belong to.
+        /// The run of the producer that the sequence numbers belong to.
         instance: ProducerInstance,
     },
-    /// Tell a consumer to wait. Another [`Accept`](Self::Accept) or [`Refuse`](Self::Refuse) may follow, unless it ends
-    /// before.
+    /// Notify a consumer that it is on the waiting list. [`Accept`](Self::Accept) or
+    /// [`Refuse`](Self::Refuse) follows, unless the request ends first.
     Wait {
         /// The request.
         id: SubscriptionId,
-        /// The most consumers there may be.
+        /// The maximum number of consumers.
         max: u64,
     },
-    /// Finish a subscription once it has got what is queued for it now.
+    /// Finish a subscription after the messages that are currently queued for it.
     Finish(SubscriptionId),
-    /// Take its place in the queue from a subscription, and send it what was kept until it has caught up.
+    /// Remove a subscription from the live queue, and serve it from the history until it has caught
+    /// up.
     GoBack(SubscriptionId),
-    /// Refuse a request, or one that waits.
+    /// Refuse a new or waiting request.
     Refuse {
         /// The request.
         id: SubscriptionId,
-        /// Why.
+        /// The reason for the refusal.
         refusal: SubscriptionRefusal,
     },
-    /// End a subscription, or one that waits, at once; what is queued for it is lost to it.
+    /// End a subscription or waiting request immediately, and discard its queued messages.
     Disconnect {
         /// The subscription.
         id: SubscriptionId,
-        /// What the consumer is told.
+        /// The close code for the consumer.
         code: CloseCode,
     },
-    /// Look at the queue, and answer at once with [`Input::Examined`].
+    /// Inspect the queue, and respond immediately with [`Input::Examined`].
     Examine,
-    /// Take no more messages; finish each subscription once it has got what is queued.
+    /// Stop accepting messages, and finish each subscription after its queued messages.
     Drain,
-    /// All is over: nothing is subscribed and nothing ever will be.
+    /// The producer has ended. It has no subscriptions and accepts no new ones.
     Ended,
-    /// Tell the application.
+    /// Report an event to the application.
     Event(Event),
 }
 
-/// What an application may want to know of its producer.
+/// An event in the subscriptions of a producer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Event {
@@ -175,30 +179,33 @@ pub enum Event {
         /// The consumer's node.
         peer: PeerId,
     },
-    /// A consumer is gone.
+    /// A subscription has ended.
     Unsubscribed {
         /// The subscription.
         id: SubscriptionId,
         /// The consumer's node.
         peer: PeerId,
-        /// Why this side has ended it; `None` where the consumer has left or cannot be reached.
+        /// The close code if the producer ended the subscription, or `None` if the consumer left or
+        /// is unreachable.
         code: Option<CloseCode>,
     },
-    /// A consumer waits for a place. It is subscribed or refused later, unless it gives up before.
+    /// A consumer has joined the waiting list. It is accepted or refused later, unless it cancels
+    /// the request first.
     Waiting {
-        /// The subscription to be.
+        /// The id that the subscription will have.
         id: SubscriptionId,
         /// The consumer's node.
         peer: PeerId,
     },
-    /// A consumer was refused, or cannot read the messages.
+    /// A consumer was refused, or cannot decode any of the messages.
     Refused {
         /// The consumer's node.
         peer: PeerId,
-        /// Why.
+        /// The reason for the refusal.
         refusal: SubscriptionRefusal,
     },
-    /// A consumer has another type, which can read a part of the messages. It misses the others.
+    /// A consumer uses another message type that is only partly compatible. The consumer skips the
+    /// messages that it cannot decode.
     SchemaDiffers {
         /// The consumer's node.
         peer: PeerId,
@@ -214,12 +221,13 @@ struct Subscription {
     criteria: Option<Criteria>,
 }
 
-/// A queue that is full.
+/// The lag detection state while the queue is full.
 #[derive(Debug)]
 struct Lag {
-    /// When to look again.
+    /// The time of the next inspection.
     examine_at: Instant,
-    /// The consumers that the queue waits for: the progress of each, and since when it has made none.
+    /// The progress counter of each consumer that blocks the queue, and the time of its last
+    /// change.
     waiting: BTreeMap<SubscriptionId, (u64, Instant)>,
 }
 
@@ -230,26 +238,26 @@ enum Phase {
     Ended,
 }
 
-/// The machine of one producer. See the [module](self).
+/// The state machine of one producer. See the [module](self).
 #[derive(Debug)]
 pub struct Machine {
     config: Config,
     instance: ProducerInstance,
     phase: Phase,
     subscriptions: BTreeMap<SubscriptionId, Subscription>,
-    /// Those who wait for a place, the first to come first.
+    /// The waiting list, in order of arrival.
     waiting: BTreeMap<SubscriptionId, Subscription>,
-    /// Of both.
+    /// An index of both `subscriptions` and `waiting`.
     by_consumer: BTreeMap<(PeerId, ConsumerNumber), SubscriptionId>,
-    /// The criteria of all subscriptions, and how many have each.
+    /// The number of subscriptions for each distinct criteria.
     criteria: BTreeMap<Criteria, usize>,
-    /// What was seen of the queue; `None` while it is not full.
+    /// `None` while the queue is not full.
     lag: Option<Lag>,
     outputs: VecDeque<Output>,
 }
 
 impl Machine {
-    /// A producer. `instance` must be fresh: drawn at random.
+    /// Creates a producer. `instance` must be a new random id.
     #[must_use]
     pub const fn new(config: Config, instance: ProducerInstance) -> Self {
         Self {
@@ -265,7 +273,7 @@ impl Machine {
         }
     }
 
-    /// The number of subscriptions.
+    /// Returns the number of subscriptions.
     #[must_use]
     pub fn subscriptions(&self) -> usize {
         self.subscriptions.len()
@@ -292,7 +300,7 @@ impl Machine {
             self.refuse(id, peer, SubscriptionRefusal::NoCapacity { max });
             return;
         }
-        // The consumer asks again because it has lost the subscription that still seems alive here.
+        // The consumer is resubscribing, so its previous subscription is stale.
         if let Some(replaced) = replaced {
             self.disconnect(replaced, CloseCode::REPLACED);
         }
@@ -323,7 +331,7 @@ impl Machine {
         self.admit_criteria(request.criteria.as_ref())
     }
 
-    /// Each different criteria costs something for each message.
+    /// Limits the number of distinct criteria, because each one is evaluated for every message.
     fn admit_criteria(&self, criteria: Option<&Criteria>) -> Result<(), SubscriptionRefusal> {
         match criteria {
             Some(new)
@@ -342,7 +350,7 @@ impl Machine {
             *self.criteria.entry(criteria.clone()).or_default() += 1;
         }
         let previous = self.subscriptions.insert(id, subscription);
-        debug_assert!(previous.is_none(), "a name is given once");
+        debug_assert!(previous.is_none(), "subscription ids are unique");
         self.outputs.push_back(Output::Accept {
             id,
             instance: self.instance,
@@ -360,7 +368,7 @@ impl Machine {
             .push_back(Output::Event(Event::Refused { peer, refusal }));
     }
 
-    /// Gives free places to those who wait, in the order in which they came.
+    /// Assigns free slots to waiting consumers in FIFO order.
     fn offer(&mut self) {
         while self.phase == Phase::Serving
             && self.subscriptions.len() < self.max_consumers()
@@ -376,7 +384,7 @@ impl Machine {
         }
     }
 
-    /// Refuses those who wait and of whom `is_refused` says so.
+    /// Refuses the waiting consumers whose node satisfies `is_refused`.
     fn refuse_waiting(
         &mut self,
         refusal: &SubscriptionRefusal,
@@ -401,7 +409,7 @@ impl Machine {
             .remove(&(subscription.peer, subscription.consumer));
     }
 
-    /// Forgets a subscription, or one that waits.
+    /// Removes a subscription or waiting request.
     fn remove(&mut self, id: SubscriptionId, code: Option<CloseCode>) {
         if let Some(waiting) = self.waiting.remove(&id) {
             self.forget_place(&waiting);
@@ -430,13 +438,13 @@ impl Machine {
         }
     }
 
-    /// Looks at a queue that is full, if it is time to.
+    /// Requests an inspection of the full queue if one is due.
     fn examine(&mut self, now: Instant) {
         let pause = self.config.lag_timeout / LOOKS_PER_TIMEOUT;
         if let Some(lag) = &mut self.lag
             && now >= lag.examine_at
         {
-            // Not zero, so that time goes on between two looks.
+            // The interval must not be zero, so that time advances between inspections.
             lag.examine_at = now + pause.max(Duration::from_nanos(1));
             self.outputs.push_back(Output::Examine);
         }
@@ -478,7 +486,7 @@ impl Machine {
         }
     }
 
-    /// Whether a subscription can be sent what it misses later on.
+    /// Returns whether a subscription can catch up from the history.
     fn can_go_back(&self, id: SubscriptionId) -> bool {
         self.config.keeps_history && self.subscriptions.contains_key(&id)
     }
@@ -564,7 +572,8 @@ impl smalti_base::Machine for Machine {
                 }
             }
         }
-        // Only now, so that nobody is given the place of who takes it anew.
+        // This comes last, so that a resubscribing consumer does not lose its slot to a waiting
+        // one.
         self.offer();
         self.end_if_drained();
     }
@@ -576,7 +585,7 @@ impl smalti_base::Machine for Machine {
         {
             let left: Vec<SubscriptionId> = self.subscriptions.keys().copied().collect();
             for id in left {
-                // Not the code of an end that is complete: what was queued for it is cut off.
+                // Queued messages are discarded, so the code must not indicate a clean end.
                 self.disconnect(id, CloseCode::STREAM_TOO_SLOW);
             }
             self.end_if_drained();
@@ -600,15 +609,15 @@ impl smalti_base::Machine for Machine {
         assert_eq!(
             self.subscriptions.len() + self.waiting.len(),
             self.by_consumer.len(),
-            "a consumer has one subscription at most"
+            "a consumer has at most one subscription"
         );
         assert!(
             self.waiting.is_empty() || self.subscriptions.len() >= self.max_consumers(),
-            "nobody waits while a place is free"
+            "no consumer waits while a slot is free"
         );
         assert!(
             self.waiting.len() <= self.config.max_waiting.min(WAITING_MAX),
-            "no more wait than may"
+            "the waiting list is within its limit"
         );
         let mut criteria = BTreeMap::<&Criteria, usize>::new();
         for subscription in self.subscriptions.values() {
@@ -621,16 +630,16 @@ impl smalti_base::Machine for Machine {
                 && criteria
                     .into_iter()
                     .eq(self.criteria.iter().map(|(one, &count)| (one, count))),
-            "the different criteria are counted, and no more than may be"
+            "the criteria counts are correct and within the limit"
         );
         assert!(
             self.subscriptions.len() <= self.config.max_consumers.min(CONSUMERS_MAX),
-            "a producer has no more subscriptions than it may"
+            "the number of subscriptions is within the limit"
         );
         assert!(
             self.phase != Phase::Ended
                 || (self.subscriptions.is_empty() && self.poll_timeout().is_none()),
-            "nothing is subscribed to, or awaited of, what has ended"
+            "an ended producer has no subscriptions or timers"
         );
     }
 }
@@ -669,7 +678,7 @@ mod tests {
         }
     }
 
-    /// The outputs of one input, without the events.
+    /// Handles `input` and returns the outputs other than events.
     fn handle(machine: &mut Machine, now: Instant, input: Input) -> Vec<Output> {
         machine.handle(now, input);
         drain(machine)
@@ -729,13 +738,13 @@ mod tests {
         }
         let full = SubscriptionRefusal::NoCapacity { max: 2 };
         assert_eq!(handle(&mut machine, now, ask(5, 5, 0)), [refuse(5, full)]);
-        // One who waits asks anew, and waits behind the others.
+        // A waiting consumer that repeats its request moves to the end of the list.
         assert_eq!(
             handle(&mut machine, now, ask(6, 2, 0)),
             [disconnect(2, CloseCode::REPLACED), wait(6, 2)]
         );
         assert_eq!(handle(&mut machine, now, ended(0)), [accept(3)]);
-        // A consumer that gives up waiting is passed over.
+        // A consumer that cancels its request is skipped.
         assert_eq!(handle(&mut machine, now, ended(4)), []);
         assert_eq!(handle(&mut machine, now, ended(1)), [accept(6)]);
         assert_eq!(handle(&mut machine, now, ended(3)), []);
@@ -757,7 +766,7 @@ mod tests {
             handle(&mut machine, now, Input::Verdicts(verdicts)),
             [refuse(1, SubscriptionRefusal::Rejected)]
         );
-        // A consumer that leaves before it has a place needs none.
+        // A waiting consumer that leaves is removed without any output.
         assert_eq!(
             handle(&mut machine, now, Input::Leave(SubscriptionId(2))),
             []
@@ -836,7 +845,7 @@ mod tests {
             handle(&mut machine, now, ask(1, 1, 7)),
             [disconnect(0, CloseCode::REPLACED), accept(1)]
         );
-        // What is heard of the old one later does not touch the new one.
+        // A late end of the old subscription does not affect the new one.
         assert_eq!(
             handle(&mut machine, now, Input::Ended(SubscriptionId(0))),
             []
@@ -883,8 +892,8 @@ mod tests {
         Input::Examined { full, waiting }
     }
 
-    /// Looks at a queue that stays full, for which `waiting` says who has taken how much; gives who is dropped
-    /// and when.
+    /// Simulates a queue that stays full. `waiting` returns the progress of each blocking consumer.
+    /// Returns the outputs and their times.
     fn watch(
         machine: &mut Machine,
         mut waiting: impl FnMut(Duration) -> Vec<(u64, u64)>,
@@ -915,7 +924,8 @@ mod tests {
         for (id, peer) in [(0, 1), (1, 2), (2, 3)] {
             handle(&mut machine, Instant::ZERO, ask(id, peer, 0));
         }
-        // One goes on taking, slowly; one stops after two seconds; one is not waited for.
+        // The first consumer is slow, the second stops after two seconds, and the third does not
+        // block the queue.
         let dropped = watch(&mut machine, |passed| {
             let millis = passed.as_millis() as u64;
             vec![(0, millis / 900), (1, millis.min(2_000) / 100)]
@@ -972,7 +982,7 @@ mod tests {
         let later = Instant::ZERO + Duration::from_secs(20);
         assert_eq!(handle(&mut moving, later, examined(false, &[])), []);
         assert_eq!(moving.poll_timeout(), None);
-        // What was seen before it moved does not count when it is full again.
+        // Earlier observations do not count when the queue becomes full again.
         assert_eq!(
             handle(&mut moving, later, Input::QueueFull),
             [Output::Examine]
@@ -1049,8 +1059,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever happens: each request is answered once, or told to wait and answered at most once more, and what
-        /// the outputs say about who is subscribed agrees with the events and with the machine.
+        /// Each request gets one reply, or is put on the waiting list and gets at most one more.
+        /// The outputs, the events and the state machine agree on the set of subscriptions.
         #[test]
         fn requests_are_answered_once_and_outputs_agree(steps in steps(), keeps_history: bool) {
             let config = Config { max_consumers: 4, max_waiting: 3, keeps_history, ..Config::default() };

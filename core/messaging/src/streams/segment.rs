@@ -1,16 +1,23 @@
-//! Segments: runs of messages that travel as one frame.
+//! Segments, which are batches of consecutive messages that are sent as one frame.
 //!
-//! A frame is its length (four bytes, little endian, as everywhere), a header of [`HEADER_LEN`] bytes (sequence
-//! number of the first message: eight bytes; number of messages: four; wall clock of the producer in microseconds:
-//! eight), and each message behind its own length (four bytes). A producer writes a segment once, in
-//! place, whatever the number of consumers; the same bytes go to all of them.
+//! All integers are little endian. A frame has this layout:
 //!
-//! Where a consumer has criteria, its segments are *selected*: their messages do not follow one upon the other. Each
-//! has in front of its length the number of messages passed over before it (eight bytes), and the header's sequence
-//! number is that of the first message passed over. So segments still leave no hole between them, and what was passed
-//! over is told apart from what is missing.
+//! | Bytes | Field |
+//! | --- | --- |
+//! | 4 | Length of the remaining fields |
+//! | 8 | Sequence number of the first message |
+//! | 4 | Number of messages |
+//! | 8 | Wall-clock time of the producer in microseconds |
+//! | | Messages, each prefixed with its length (4 bytes) |
 //!
-//! A segment without messages is a [marker]: what follows its header says what the consumer is to know there.
+//! A producer writes each segment once, in place, and sends the same bytes to all consumers.
+//!
+//! A consumer with criteria receives *selected* segments, whose messages need not be consecutive.
+//! Each length prefix is preceded by the number of messages skipped before that message (8 bytes),
+//! and the header holds the first sequence number that the segment includes or skips. Segments
+//! therefore remain contiguous, and the consumer can distinguish filtered from missing messages.
+//!
+//! A segment without messages is a [marker], whose header is followed by a control message.
 
 use std::ops::Range;
 
@@ -21,40 +28,41 @@ use smalti_base::wire::{Chunks, FRAME_HEADER_LEN, FrameBuffer, decode, encode_in
 
 use super::Marker;
 
-/// The bytes of a segment's header, after the length of the frame.
+/// The size in bytes of a segment's header, excluding the frame's length prefix.
 pub const HEADER_LEN: usize = 20;
-/// The bytes in front of each message.
+/// The size in bytes of the prefix of each message.
 pub const DATUM_HEADER_LEN: usize = 4;
-/// The bytes in front of each message of a selected segment.
+/// The size in bytes of the prefix of each message in a selected segment.
 pub const SELECTED_HEADER_LEN: usize = 8 + DATUM_HEADER_LEN;
-/// The longest message, encoded, in bytes.
+/// The maximum size in bytes of an encoded message.
 pub const DATUM_LEN_MAX: usize = 16 * 1_024 * 1_024;
-/// A segment of this many bytes takes no more messages.
+/// The size in bytes at which a segment is full.
 pub const SEGMENT_LEN: usize = 64 * 1_024;
-/// The longest frame of a segment, in bytes: a full message on top of a segment that was not full yet.
+/// The maximum size in bytes of a frame, which is an almost full segment plus a message of the
+/// maximum size.
 pub const FRAME_LEN_MAX: usize = SEGMENT_LEN + HEADER_LEN + SELECTED_HEADER_LEN + DATUM_LEN_MAX;
 
-/// Bytes that are no segment.
+/// An error from parsing or sequencing a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SegmentError {
-    /// The frame ends within the header, or a message, or goes on after the last.
-    #[error("a segment of {len} bytes does not hold the {count} messages it announces")]
+    /// The frame is truncated or has trailing bytes.
+    #[error("a segment of {len} bytes does not contain the {count} messages in its header")]
     Malformed {
         /// The length of the frame in bytes.
         len: usize,
-        /// The messages announced.
+        /// The number of messages according to the header.
         count: u32,
     },
-    /// A segment has no message, or more than sequence numbers are left for.
-    #[error("a segment cannot hold {0} messages")]
+    /// The segment is empty, or its sequence numbers overflow.
+    #[error("invalid message count {0} in a segment")]
     Count(u32),
-    /// The sequence goes back.
-    #[error("message {first} follows although {next} is due: a producer never repeats itself")]
+    /// The segment repeats earlier sequence numbers.
+    #[error("sequence number went backwards: received {first}, expected {next}")]
     Repeated {
-        /// The first message of the segment.
+        /// The sequence number of the segment's first message.
         first: u64,
-        /// The message that was due.
+        /// The expected sequence number.
         next: u64,
     },
 }
@@ -63,7 +71,7 @@ pub enum SegmentError {
 #[derive(Debug)]
 pub struct SegmentWriter {
     start: usize,
-    /// Where its last message ends: what lies beyond was left by an encoding that panicked.
+    /// The end of the last message. Any later bytes were left by an encoder that panicked.
     end: usize,
     /// The sequence number after the last message.
     next: u64,
@@ -73,14 +81,14 @@ pub struct SegmentWriter {
 }
 
 impl SegmentWriter {
-    /// Begins a segment at the end of `out`; its first message will have the sequence number `first`.
+    /// Starts a segment at the end of `out`. Its first message has the sequence number `first`.
     #[must_use]
     pub fn begin(out: &mut BytesMut, first: u64, at: WallTime) -> Self {
         Self::begin_either(out, first, at, false)
     }
 
-    /// Begins a selected segment at the end of `out`; `first` is the sequence number of the first message that it has or
-    /// passes over.
+    /// Starts a selected segment at the end of `out`. `first` is the first sequence number that it
+    /// includes or skips.
     #[must_use]
     pub fn begin_selected(out: &mut BytesMut, first: u64, at: WallTime) -> Self {
         Self::begin_either(out, first, at, true)
@@ -102,14 +110,14 @@ impl SegmentWriter {
         }
     }
 
-    /// Appends the message that `encode` writes to `out`. In a selected segment nothing is passed over before it. On an
-    /// error `out` is as before.
+    /// Appends the message that `encode` writes to `out`, with the next sequence number.
     ///
     /// # Errors
-    /// What `encode` gives, and [`DatumTooLarge`] for more than [`DATUM_LEN_MAX`] bytes.
+    /// Returns the error of `encode`, or [`DatumTooLarge`] if the message exceeds [`DATUM_LEN_MAX`]
+    /// bytes. The segment is then unchanged.
     ///
     /// # Panics
-    /// If `encode` cuts off what was in `out` before.
+    /// Panics if `encode` truncates the existing contents of `out`.
     pub fn push<E: From<DatumTooLarge>>(
         &mut self,
         out: &mut BytesMut,
@@ -118,14 +126,14 @@ impl SegmentWriter {
         self.push_at(out, self.next, encode)
     }
 
-    /// Appends the message with this sequence number, and passes over those before it, which only a selected segment
-    /// does. On an error `out` is as before.
+    /// Appends a message with the given sequence number. Only a selected segment can skip sequence
+    /// numbers.
     ///
     /// # Errors
-    /// As [`push`](Self::push).
+    /// Fails like [`push`](Self::push).
     ///
     /// # Panics
-    /// As [`push`](Self::push), and where `sequence` is not what is due.
+    /// Panics like [`push`](Self::push), and if `sequence` is out of order.
     pub fn push_at<E: From<DatumTooLarge>>(
         &mut self,
         out: &mut BytesMut,
@@ -141,7 +149,7 @@ impl SegmentWriter {
         let encoded = encode(out);
         assert!(
             out.len() >= start,
-            "an encoding appends, and never takes away what was there"
+            "an encoder must not truncate the buffer"
         );
         let len = out.len() - start;
         let encoded = encoded.and_then(|()| match u32::try_from(len) {
@@ -165,22 +173,22 @@ impl SegmentWriter {
 
     fn put_passed_over(&self, out: &mut BytesMut, sequence: u64) {
         let passed_over = sequence.checked_sub(self.next);
-        let passed_over = passed_over.expect("sequence numbers go up");
+        let passed_over = passed_over.expect("sequence numbers increase");
         if self.selected {
             out.put_u64_le(passed_over);
         } else {
-            assert_eq!(passed_over, 0, "all messages go into a segment for all");
+            assert_eq!(passed_over, 0, "an unfiltered segment skips no messages");
         }
     }
 
-    /// Completes the segment with a last message whose bytes are not in `out`: they are to be sent after what begins at
-    /// the segment's start there.
+    /// Seals the segment with a last message of `len` bytes that is not copied into `out`. The
+    /// caller must send that message directly after the segment's bytes.
     ///
     /// # Errors
-    /// [`DatumTooLarge`] for more than [`DATUM_LEN_MAX`] bytes; the segment is as before.
+    /// Returns [`DatumTooLarge`] if `len` exceeds [`DATUM_LEN_MAX`]. The segment is then unchanged.
     ///
     /// # Panics
-    /// Where `sequence` is not what is due.
+    /// Panics if `sequence` is out of order.
     pub fn seal_before(
         &mut self,
         out: &mut BytesMut,
@@ -200,48 +208,48 @@ impl SegmentWriter {
         Ok(())
     }
 
-    /// The messages in it.
+    /// Returns the number of messages.
     #[must_use]
     pub const fn count(&self) -> u32 {
         self.count
     }
 
-    /// The sequence number after its last message.
+    /// Returns the sequence number after the last message.
     #[must_use]
     pub const fn next(&self) -> u64 {
         self.next
     }
 
-    /// The wall clock when it was begun.
+    /// Returns the wall-clock time at which the segment was started.
     #[must_use]
     pub const fn at(&self) -> WallTime {
         self.at
     }
 
-    /// Whether it has no message.
+    /// Returns whether the segment has no messages.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// The bytes of its frame so far.
+    /// Returns the current size of the frame in bytes.
     #[must_use]
     pub const fn len(&self) -> usize {
         self.end - self.start
     }
 
-    /// Whether `out` still holds all its messages: an encoding may have cut some off.
+    /// Returns whether `out` still contains all messages. A faulty encoder may have truncated it.
     #[must_use]
     pub fn is_whole(&self, out: &BytesMut) -> bool {
         out.len() >= self.end
     }
 
-    /// Takes it away from the end of `out`.
+    /// Removes the segment from the end of `out`.
     pub fn abandon(self, out: &mut BytesMut) {
         out.truncate(self.start);
     }
 
-    /// Completes it: what begins at its start in `out` is then one frame.
+    /// Completes the header, so that the segment's bytes in `out` form a valid frame.
     pub fn seal(self, out: &mut BytesMut) {
         out.truncate(self.end);
         self.complete(out, 0);
@@ -255,35 +263,35 @@ impl SegmentWriter {
     }
 }
 
-/// A message is longer than a stream takes.
+/// The error for a message that exceeds [`DATUM_LEN_MAX`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a message of {len} bytes is longer than the {DATUM_LEN_MAX} that a stream takes")]
+#[error("message of {len} bytes exceeds the maximum of {DATUM_LEN_MAX} bytes")]
 pub struct DatumTooLarge {
-    /// Its encoded length in bytes.
+    /// The encoded size of the message in bytes.
     pub len: usize,
 }
 
-/// What a segment says of itself before its messages.
+/// The header of a segment.
 #[derive(Clone, Copy, Debug)]
 pub struct Header {
-    /// The sequence number of its first message.
+    /// The sequence number of the first message.
     pub first: u64,
     /// The number of messages.
     pub count: u32,
-    /// The producer's wall clock when it was begun.
+    /// The producer's wall-clock time when it started the segment.
     pub at: WallTime,
 }
 
 impl Header {
-    /// That of a complete frame, its length included.
+    /// Reads the header of a frame that includes its length prefix.
     ///
     /// # Panics
-    /// Where it is shorter than its header.
+    /// Panics if the frame is shorter than a header.
     pub fn of(frame: &[u8]) -> Self {
         Self::read(&mut &frame[FRAME_HEADER_LEN..])
     }
 
-    /// Takes it off the front of at least [`HEADER_LEN`] bytes.
+    /// Consumes a header from `frame`, which must have at least [`HEADER_LEN`] bytes.
     fn read(frame: &mut impl Buf) -> Self {
         Self {
             first: frame.get_u64_le(),
@@ -293,32 +301,34 @@ impl Header {
     }
 }
 
-/// The frame that says `marker`, of messages from `first` on.
+/// Encodes `marker` as a frame that applies from sequence number `first` on.
 #[must_use]
 pub fn marker(first: u64, marker: &Marker) -> Bytes {
     without_messages(first, WallTime::default(), marker)
 }
 
-/// A frame that says something else in place of messages.
+/// Encodes a frame that contains a control message instead of messages.
 pub(crate) fn without_messages(first: u64, at: WallTime, said: &impl Serialize) -> Bytes {
     let mut out = BytesMut::new();
     let writer = SegmentWriter::begin(&mut out, first, at);
-    // It is of types that all have an encoding.
+    // All control messages are serializable.
     let encoded = encode_into(said, &mut out);
-    debug_assert!(encoded.is_ok(), "what is said has an encoding");
+    debug_assert!(encoded.is_ok(), "control messages are serializable");
     writer.complete(&mut out, 0);
     out.freeze()
 }
 
-/// Whether `frame` (without the frame's length) says that it has messages.
+/// Returns whether the header of `frame`, which excludes the length prefix, has a nonzero message
+/// count.
 pub fn has_messages(frame: &Chunks) -> bool {
     frame.remaining() >= HEADER_LEN && Header::read(&mut frame.peek()).count > 0
 }
 
-/// What `frame` (without the frame's length) says, and the first message of which it does, where it is a marker; `None` where it has messages.
+/// Parses `frame`, which excludes the length prefix, as a marker and its first sequence number.
+/// Returns `None` if the frame has messages or no complete header.
 ///
 /// # Errors
-/// [`SegmentError::Count`] where it is neither.
+/// Returns [`SegmentError::Count`] if the frame has neither messages nor a valid marker.
 pub fn parse_marker(frame: &[u8]) -> Result<Option<(u64, Marker)>, SegmentError> {
     let Some((mut header, said)) = frame.split_at_checked(HEADER_LEN) else {
         return Ok(None);
@@ -333,7 +343,7 @@ pub fn parse_marker(frame: &[u8]) -> Result<Option<(u64, Marker)>, SegmentError>
     }
 }
 
-/// One frame with the messages of several, of which each follows right upon the one before. All are complete, and not selected.
+/// Merges frames into one. The frames must be complete, consecutive and not selected.
 pub(crate) fn join<'a>(frames: impl Iterator<Item = &'a [u8]> + Clone) -> Bytes {
     const BODY: usize = FRAME_HEADER_LEN + HEADER_LEN;
     let len = frames.clone().map(<[u8]>::len).sum();
@@ -350,7 +360,8 @@ pub(crate) fn join<'a>(frames: impl Iterator<Item = &'a [u8]> + Clone) -> Bytes 
     out.freeze()
 }
 
-/// The messages of a segment with these sequence numbers, as a frame of their own. `None` where `frame` (without the frame's length) is no segment.
+/// Returns a new frame with only the messages in `sequences`, or `None` if `frame`, which excludes
+/// the length prefix, is not a segment.
 pub(crate) fn cut(frame: Bytes, sequences: Range<u64>) -> Option<Bytes> {
     let mut segment = Segment::parse(frame).ok()?;
     let mut out = BytesMut::new();
@@ -361,26 +372,26 @@ pub(crate) fn cut(frame: Bytes, sequences: Range<u64>) -> Option<Bytes> {
                 out.extend_from_slice(&message);
                 Ok(())
             });
-            debug_assert!(pushed.is_ok(), "it was in a segment before");
+            debug_assert!(pushed.is_ok(), "the message came from a segment");
         }
     }
     writer.seal(&mut out);
     Some(out.freeze())
 }
 
-/// The segments in these bytes, which this node has written: they end with the first frame that is none.
+/// Parses frames that this node has written, and stops at the first one that is not a segment.
 pub fn segments(frames: impl IntoIterator<Item = Bytes>) -> impl Iterator<Item = Segment> {
     let mut buffer = FrameBuffer::new(FRAME_LEN_MAX);
     frames.into_iter().for_each(|frame| buffer.push(frame));
     std::iter::from_fn(move || Segment::parse(buffer.next_frame().ok()??).ok())
 }
 
-/// A segment as received, of which messages are taken from the front.
+/// A received segment, whose messages are consumed in order.
 #[derive(Clone, Debug)]
 pub struct Segment {
-    /// The first sequence number that it has something to say of.
+    /// The first sequence number that the segment includes or skips.
     first: u64,
-    /// The sequence number of the message that is taken next; after the last, the first beyond the segment.
+    /// The sequence number of the next message, or `end` after the last one.
     next: u64,
     end: u64,
     left: u32,
@@ -390,19 +401,19 @@ pub struct Segment {
 }
 
 impl Segment {
-    /// The segment that is `frame` (without the frame's length). All of it is checked here, so that taking
-    /// messages cannot fail.
+    /// Parses `frame`, which excludes the length prefix. The whole frame is validated, so that
+    /// [`take`](Self::take) cannot fail.
     ///
     /// # Errors
-    /// [`SegmentError`] where it is none.
+    /// Returns [`SegmentError`] if the frame is not a valid segment.
     pub fn parse(frame: impl Into<Chunks>) -> Result<Self, SegmentError> {
         Self::parse_either(frame.into(), false)
     }
 
-    /// The selected segment that is `frame`, as [`parse`](Self::parse).
+    /// Parses a selected segment like [`parse`](Self::parse).
     ///
     /// # Errors
-    /// [`SegmentError`] where it is none.
+    /// Returns [`SegmentError`] if the frame is not a valid selected segment.
     pub fn parse_selected(frame: impl Into<Chunks>) -> Result<Self, SegmentError> {
         Self::parse_either(frame.into(), true)
     }
@@ -454,7 +465,7 @@ impl Segment {
         Ok(segment)
     }
 
-    /// One without messages: the next one is `next`.
+    /// Creates an empty segment at sequence number `next`.
     pub fn empty(next: u64) -> Self {
         Self {
             first: next,
@@ -467,49 +478,49 @@ impl Segment {
         }
     }
 
-    /// The first sequence number that it has something to say of: that of its first message, or of the first passed over.
+    /// Returns the first sequence number that the segment includes or skips.
     #[must_use]
     pub const fn first(&self) -> u64 {
         self.first
     }
 
-    /// The sequence number of the next message; after the last, [`end`](Self::end).
+    /// Returns the sequence number of the next message, or [`end`](Self::end) after the last one.
     #[must_use]
     pub const fn next_sequence(&self) -> u64 {
         self.next
     }
 
-    /// The sequence number after the last message.
+    /// Returns the sequence number after the last message.
     #[must_use]
     pub const fn end(&self) -> u64 {
         self.end
     }
 
-    /// The messages left in it.
+    /// Returns the number of remaining messages.
     #[must_use]
     pub const fn left(&self) -> u32 {
         self.left
     }
 
-    /// The bytes left in it.
+    /// Returns the number of remaining bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.messages.remaining()
     }
 
-    /// Whether all of it has been taken.
+    /// Returns whether all messages have been taken.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.left == 0
     }
 
-    /// The producer's wall clock when it began the segment.
+    /// Returns the producer's wall-clock time when it started the segment.
     #[must_use]
     pub const fn at(&self) -> WallTime {
         self.at
     }
 
-    /// The next message with its sequence number; `None` once all have been taken.
+    /// Removes and returns the next message and its sequence number.
     pub fn take(&mut self) -> Option<(u64, Bytes)> {
         if self.left == 0 {
             return None;
@@ -523,14 +534,14 @@ impl Segment {
         Some((sequence, message))
     }
 
-    /// Copies its messages together, so that it no longer holds on to the packets that they have arrived in.
+    /// Copies the messages into one buffer, which releases the packets that they arrived in.
     pub fn gather(&mut self) {
         let mut gathered = BytesMut::with_capacity(self.len());
         gathered.put(&mut self.messages);
         self.messages = gathered.freeze().into();
     }
 
-    /// Goes to the next message. Beyond the last there is nothing to pass over.
+    /// Skips the filtered sequence numbers before the next message, if there is one.
     fn pass_over(&mut self) {
         if self.selected && self.left > 0 {
             self.next += self.messages.get_u64_le();
@@ -538,48 +549,52 @@ impl Segment {
     }
 }
 
-/// Where a consumer stands in one producer's sequence: it finds what is missing.
+/// A consumer's position in one producer's sequence, which detects gaps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
     next: u64,
 }
 
 impl Progress {
-    /// At the message with the sequence number `next`, not received yet.
+    /// Creates a position that expects sequence number `next`.
     #[must_use]
     pub const fn new(next: u64) -> Self {
         Self { next }
     }
 
-    /// The message that is due.
+    /// Returns the next expected sequence number.
     #[must_use]
     pub const fn next(self) -> u64 {
         self.next
     }
 
-    /// Takes note of a run of `count` messages that begins at `first`: gives the number of messages missing before
-    /// it.
+    /// Records `count` consecutive messages starting at `first`, and returns the number of messages
+    /// missing before them.
     ///
     /// # Errors
-    /// [`SegmentError::Repeated`] where it begins before the message that is due.
+    /// Returns [`SegmentError::Repeated`] if `first` is before the expected sequence number, and
+    /// [`SegmentError::Count`] if the sequence numbers overflow.
     pub fn advance(&mut self, first: u64, count: u32) -> Result<u64, SegmentError> {
         let end = first.checked_add(count.into());
         self.cover(first, first, end.ok_or(SegmentError::Count(count))?)
     }
 
-    /// Takes note of a whole segment, as [`advance`](Self::advance). What it passes over may have been passed over
-    /// before: consumers with the same criteria share segments, and one may have come later than another.
+    /// Records a whole segment like [`advance`](Self::advance).
+    ///
+    /// The segment may skip sequence numbers before this position, because consumers with equal
+    /// criteria share segments and may have subscribed at different times.
     ///
     /// # Errors
-    /// [`SegmentError::Repeated`] where one of its messages comes before the message that is due.
+    /// Returns [`SegmentError::Repeated`] if a message is before the expected sequence number.
     pub fn advance_over(&mut self, segment: &Segment) -> Result<u64, SegmentError> {
         self.cover(segment.first(), segment.next_sequence(), segment.end())
     }
 
-    /// Takes note that there is nothing from `first` to `end`; gives the number of messages missing before that.
+    /// Records that the messages from `first` to `end` were skipped, and returns the number of
+    /// messages missing before them.
     ///
     /// # Errors
-    /// [`SegmentError::Repeated`] where it ends before the message that is due.
+    /// Returns [`SegmentError::Repeated`] if `end` is before the expected sequence number.
     pub fn pass_over(&mut self, first: u64, end: u64) -> Result<u64, SegmentError> {
         self.cover(first, end, end)
     }
@@ -657,7 +672,7 @@ mod tests {
             prop_assert_eq!(position.next(), next);
         }
 
-        /// Also where the last message of a segment is not written in place.
+        /// The test also covers segments whose last message is not copied.
         #[test]
         fn selected_segments_round_trip_and_tell_what_is_passed_over_from_what_is_missing(
             first in 0..u64::MAX / 2,

@@ -7,56 +7,58 @@ use serde::de::DeserializeOwned;
 use smalti_base::wire::{DecodeError, Values};
 use smalti_collections::{Collection, Encode, Operations, Reply};
 
-/// Operations of one collection that are applied as one: all of them, with nothing of others between, or none.
+/// A list of operations on one collection that are applied atomically.
 ///
-/// Each method returns a [`ResultIndex`], which selects the operation's output from the
-/// [`Results`].
+/// Each method that adds an operation returns a [`ResultIndex`], which selects the operation's
+/// output from the [`Results`]. Submit the batch with
+/// [`Writer::commit`](crate::collections::Writer::commit).
 ///
+/// # Examples
 /// ```
-/// use smalti_core::collections::{Batch, Map};
+/// use smalti::collections::{Batch, Map};
 ///
 /// let mut batch: Batch<Map<String, u64>> = Batch::new();
-/// let former = batch.insert("a".to_owned(), 1);
+/// let previous = batch.insert("a".to_owned(), 1);
 /// let added = batch.extend([("b".to_owned(), 2), ("c".to_owned(), 3)]);
 /// assert_eq!(batch.len(), 2);
-/// # let _ = (former, added);
+/// # let _ = (previous, added);
 /// ```
 pub struct Batch<C> {
     pub(crate) operations: Operations,
     collection: PhantomData<fn(C)>,
 }
 
-/// Stands for what one operation of a batch gives.
+/// A typed index that selects the output of one operation from the [`Results`] of a batch.
 #[derive(Clone, Copy, Debug)]
 pub struct ResultIndex<R> {
     place: u32,
     result: PhantomData<fn() -> R>,
 }
 
-/// What the operations of a batch gave.
+/// The outputs of the operations of a committed batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Results(Vec<Reply>);
 
 impl<C: Collection> Batch<C> {
-    /// One without operations.
+    /// Creates an empty batch.
     #[must_use]
     pub fn new() -> Self {
         Self::of(Operations::default())
     }
 
-    /// How many operations there are.
+    /// Returns the number of operations.
     #[must_use]
     pub const fn len(&self) -> usize {
         self.operations.count() as usize
     }
 
-    /// Whether there is none.
+    /// Returns whether the batch has no operations.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Adds an operation that gives an `R`.
+    /// Adds an operation whose output has type `R`.
     pub(crate) fn push<R>(&mut self, operation: &dyn Encode) -> ResultIndex<R> {
         ResultIndex {
             place: self.operations.push(operation),
@@ -66,7 +68,7 @@ impl<C: Collection> Batch<C> {
 }
 
 impl<C> Batch<C> {
-    /// The batch of these operations, which are some of such a collection.
+    /// Wraps operations that were encoded for the collection `C`.
     pub(crate) const fn of(operations: Operations) -> Self {
         Self {
             operations,
@@ -105,18 +107,31 @@ impl Results {
         Self(replies)
     }
 
-    /// What the operation gave that `ticket` stands for.
+    /// Decodes the output of the operation that `ticket` selects.
     ///
     /// # Errors
-    /// Where it is not what that operation gives: the ticket is of another batch, or the members run another build.
+    /// Fails if the output does not have the type `R`, because the index belongs to a different
+    /// batch or the members run a different build.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut batch = prices.batch();
+    /// let previous = batch.insert("bread".to_owned(), 310);
+    /// let results = prices.commit(batch).await?.output;
+    /// let previous: Option<u64> = results.get(&previous)?;
+    /// # Ok(()) }
+    /// ```
     pub fn get<R: DeserializeOwned>(&self, ticket: &ResultIndex<R>) -> Result<R, DecodeError> {
         let reply = self.0.get(ticket.place as usize);
-        // What is not there is no encoding of anything but of nothing.
+        // A missing reply is treated as empty, which decodes only as a zero-sized type.
         decoded(reply.map_or(&[], |reply| &reply.encoded))
     }
 }
 
-/// The result that a reply of this node's state machine holds, all of it.
+/// Decodes an entire reply of the local state machine.
 fn decoded<R: DeserializeOwned>(reply: &[u8]) -> Result<R, DecodeError> {
     let mut values = Values::trusted(reply);
     let result = values.next()?;

@@ -1,4 +1,4 @@
-//! `Cell`: one value, or none.
+//! The `Cell` collection.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,25 +12,37 @@ use smalti_collections::value::AnyValue;
 
 use crate::collections::kinds::typed::Typed;
 
-/// A replicated cell: one value, or none.
+/// A replicated register that holds at most one value.
 ///
-/// As a value this is what such a cell holds at one moment.
+/// A `Cell` value is an immutable snapshot of the contents. Use [`Cell::writer`] or
+/// [`Cell::reader`] to open the collection.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::collections::Cell;
+///
+/// let limit = Cell::<u64>::writer(&network, "rate_limit").await?;
+/// limit.write(500).await?;
+/// assert_eq!(limit.read(), Some(500));
+/// # Ok(()) }
+/// ```
 #[derive(Clone, PartialEq, Eq)]
 pub struct Cell<T: Value>(Typed<contents::Cell, T>);
 
 impl<T: Value> Cell<T> {
-    /// The value.
+    /// Returns the value, or `None` if the cell is empty.
     #[must_use]
     pub fn read(&self) -> Option<&T> {
         self.0.value.as_ref().map(AnyValue::get)
     }
 
-    /// The value, as it was written.
+    /// Returns the type-erased value, which retains its writer's encoding.
     pub(crate) fn into_any(self) -> Option<AnyValue> {
         self.0.value.clone()
     }
 
-    /// Whether there is none.
+    /// Returns whether the cell has no value.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.value.is_none()
@@ -51,7 +63,7 @@ impl<T: Value> Default for Cell<T> {
 
 impl<T: Value> Collection for Cell<T> {
     const KIND: &'static str = "smalti cell 2";
-    /// What the cell holds now.
+    /// The new value of the cell.
     type Change = Option<T>;
 
     fn types() -> Types {

@@ -1,4 +1,4 @@
-//! `Map`: values by key.
+//! The `Map` collection.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -15,26 +15,38 @@ use smalti_collections::{MapChange, contents};
 
 use crate::collections::kinds::typed::Typed;
 
-/// A replicated map: one value for each key, in the order of the keys.
+/// A replicated map that is ordered by key.
 ///
-/// As a value this is what such a map holds at one moment. A clone costs nothing to speak of.
+/// A `Map` value is an immutable snapshot of the contents, and is cheap to clone. Use
+/// [`Map::writer`] or [`Map::reader`] to open the collection.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::collections::Map;
+///
+/// let prices = Map::<String, u64>::writer(&network, "prices").await?;
+/// prices.insert("bread".to_owned(), 310).await?;
+/// assert_eq!(prices.get("bread"), Some(310));
+/// # Ok(()) }
+/// ```
 #[derive(Clone, PartialEq, Eq)]
 pub struct Map<K: Key, V: Value>(Typed<contents::Map, (K, V)>);
 
 impl<K: Key, V: Value> Map<K, V> {
-    /// How many keys there are. O(1).
+    /// Returns the number of entries. O(1).
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is none. O(1).
+    /// Returns whether the map has no entries. O(1).
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether there is a value for `key`. O(log n).
+    /// Returns whether the map contains `key`. O(log n).
     #[must_use]
     pub fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
     where
@@ -43,7 +55,7 @@ impl<K: Key, V: Value> Map<K, V> {
         self.get(key).is_some()
     }
 
-    /// The value for `key`. O(log n).
+    /// Returns the value of `key`. O(log n).
     #[must_use]
     pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
     where
@@ -54,13 +66,25 @@ impl<K: Key, V: Value> Map<K, V> {
             .map(AnyValue::get)
     }
 
-    /// All keys with their values, by ascending key.
+    /// Returns an iterator over the entries, in ascending order of key.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&K, &V)> {
         self.0.iter().map(entry)
     }
 
-    /// The keys in `range` with their values, by ascending key; none where the range ends before it starts.
-    /// O(log n) to begin with.
+    /// Returns an iterator over the entries whose keys are in `range`, in ascending order.
+    ///
+    /// The iterator is empty if the range ends before it starts. Creating it is O(log n).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// for (name, price) in prices.view().range("a".to_owned().."c".to_owned()) {
+    ///     println!("{name}: {price}");
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub fn range<R: RangeBounds<K>>(&self, range: R) -> impl DoubleEndedIterator<Item = (&K, &V)> {
         let entries = is_ordered(&range).then(|| {
             let start = range.start_bound().map(beside::<K, K>);
@@ -71,23 +95,23 @@ impl<K: Key, V: Value> Map<K, V> {
         entries.into_iter().flatten().map(entry)
     }
 
-    /// The keys, ascending.
+    /// Returns an iterator over the keys, in ascending order.
     pub fn keys(&self) -> impl DoubleEndedIterator<Item = &K> {
         self.0.iter().map(|(key, _)| key.get())
     }
 
-    /// All entries, with values as they were written.
+    /// Returns the type-erased entries, whose values retain their writer's encoding.
     pub(crate) fn into_any(self) -> impl Iterator<Item = (AnyKey, AnyValue)> {
         self.0.into_contents().into_entries()
     }
 
-    /// The values, by ascending key.
+    /// Returns an iterator over the values, in ascending order of key.
     pub fn values(&self) -> impl Iterator<Item = &V> {
         self.0.iter().map(|(_, value)| value.get())
     }
 }
 
-/// An entry as what it is.
+/// Downcasts an entry to its concrete types.
 fn entry<'a, K: Key, V: Value>((key, value): (&'a AnyKey, &'a AnyValue)) -> (&'a K, &'a V) {
     (key.get(), value.get())
 }
@@ -109,7 +133,8 @@ impl<K: Key, V: Value> IntoIterator for Map<K, V> {
     type IntoIter =
         std::iter::Map<Entries<'static, (AnyKey, AnyValue)>, fn((AnyKey, AnyValue)) -> (K, V)>;
 
-    /// All keys with their values, by ascending key, cloned as they come where others hold them too.
+    /// Returns an iterator over the entries, in ascending order of key. Shared entries are cloned
+    /// lazily.
     fn into_iter(self) -> Self::IntoIter {
         let entries = self.0.into_contents().into_entries();
         entries.map(|(key, value)| (key.into_owned(), value.into_owned()))

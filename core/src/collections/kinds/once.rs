@@ -1,4 +1,4 @@
-//! `Once`: a value that is written once.
+//! The `Once` collection.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,25 +12,37 @@ use smalti_collections::value::AnyValue;
 
 use crate::collections::kinds::typed::Typed;
 
-/// A replicated value that is written once: the first to write it decides what it is, for ever.
+/// A replicated write-once register. The first write determines the value permanently.
 ///
-/// As a value this is what is known of it at one moment.
+/// A `Once` value is an immutable snapshot of the contents. Use [`Once::writer`] or
+/// [`Once::reader`] to open the collection.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::collections::Once;
+///
+/// let seed = Once::<u64>::writer(&network, "seed").await?;
+/// let is_first = seed.write(42).await?.is_ok();
+/// println!("all nodes agree on {}", seed.await_value().await?);
+/// # Ok(()) }
+/// ```
 #[derive(Clone, PartialEq, Eq)]
 pub struct Once<T: Value>(Typed<contents::Once, T>);
 
 impl<T: Value> Once<T> {
-    /// The value, once it was written.
+    /// Returns the value, or `None` if it has not been written.
     #[must_use]
     pub fn read(&self) -> Option<&T> {
         self.0.value().map(AnyValue::get)
     }
 
-    /// The value, as it was written.
+    /// Returns the type-erased value, which retains its writer's encoding.
     pub(crate) fn into_any(self) -> Option<AnyValue> {
         self.0.value().cloned()
     }
 
-    /// Whether it was not written yet.
+    /// Returns whether the value has not been written yet.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.value().is_none()

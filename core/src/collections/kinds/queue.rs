@@ -1,4 +1,4 @@
-//! `PriorityQueue`: values by key, and keys by priority.
+//! The `PriorityQueue` collection.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -14,35 +14,49 @@ use smalti_collections::{AnyEntry, QueueChange, contents};
 
 use crate::collections::kinds::typed::Typed;
 
-/// A replicated priority queue with two ends: keys, each with a priority and a value, in the order of the priorities, and
-/// of the keys where priorities are equal.
+/// A replicated double-ended priority queue, in which each key has a priority and a value.
 ///
-/// It may have a capacity. When there are more entries than that, those of the lowest priorities go.
+/// Entries are ordered by priority, and then by key. If the queue has a capacity, it evicts the
+/// entries with the lowest priorities to stay within the capacity.
 ///
-/// As a value this is what such a queue holds at one moment. A clone costs nothing to speak of.
+/// A `PriorityQueue` value is an immutable snapshot of the contents, and is cheap to clone. Use
+/// [`PriorityQueue::writer`] or [`PriorityQueue::reader`] to open the collection.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::collections::PriorityQueue;
+///
+/// let jobs = PriorityQueue::<u8, u64, String>::writer(&network, "jobs").await?;
+/// jobs.insert(9, 1001, "send invoice".to_owned()).await?;
+/// if let Some((priority, id, job)) = jobs.pop_max().await?.output {
+///     println!("job {id} with priority {priority}: {job}");
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone, PartialEq, Eq)]
 pub struct PriorityQueue<P: Key, K: Key, V: Value>(Typed<contents::PriorityQueue, (P, K, V)>);
 
 impl<P: Key, K: Key, V: Value> PriorityQueue<P, K, V> {
-    /// How many keys there are. O(1).
+    /// Returns the number of entries. O(1).
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is none. O(1).
+    /// Returns whether the queue has no entries. O(1).
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// How many entries it has at most; `None` where there is no limit. O(1).
+    /// Returns the maximum number of entries, or `None` if the queue is unbounded. O(1).
     #[must_use]
     pub fn capacity(&self) -> Option<u64> {
         self.0.capacity()
     }
 
-    /// Whether the key is in the queue. O(log n).
+    /// Returns whether the queue contains `key`. O(log n).
     #[must_use]
     pub fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
     where
@@ -51,7 +65,7 @@ impl<P: Key, K: Key, V: Value> PriorityQueue<P, K, V> {
         self.get(key).is_some()
     }
 
-    /// The value of a key. O(log n).
+    /// Returns the value of `key`. O(log n).
     #[must_use]
     pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
     where
@@ -61,7 +75,7 @@ impl<P: Key, K: Key, V: Value> PriorityQueue<P, K, V> {
         entry.map(|(_, value)| value.get())
     }
 
-    /// The priority of a key. O(log n).
+    /// Returns the priority of `key`. O(log n).
     #[must_use]
     pub fn get_priority<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&P>
     where
@@ -71,35 +85,36 @@ impl<P: Key, K: Key, V: Value> PriorityQueue<P, K, V> {
         entry.map(|(priority, _)| priority.get())
     }
 
-    /// The entry of the lowest priority. O(log n).
+    /// Returns the entry with the lowest priority. O(log n).
     #[must_use]
     pub fn get_min(&self) -> Option<(&P, &K, &V)> {
         self.0.min().map(entry)
     }
 
-    /// The entry of the highest priority. O(log n).
+    /// Returns the entry with the highest priority. O(log n).
     #[must_use]
     pub fn get_max(&self) -> Option<(&P, &K, &V)> {
         self.0.max().map(entry)
     }
 
-    /// All entries, by ascending priority. O(log n) each.
+    /// Returns an iterator over the entries, in ascending order of priority. O(log n) per entry.
     pub fn iter_asc(&self) -> impl Iterator<Item = (&P, &K, &V)> {
         self.0.iter().map(entry)
     }
 
-    /// All entries, by ascending priority, with values as they were written.
+    /// Returns the type-erased entries in ascending order of priority. The values retain their
+    /// writer's encoding.
     pub(crate) fn into_any(self) -> impl Iterator<Item = AnyEntry> {
         self.0.into_contents().into_entries()
     }
 
-    /// All entries, by descending priority. O(log n) each.
+    /// Returns an iterator over the entries, in descending order of priority. O(log n) per entry.
     pub fn iter_desc(&self) -> impl Iterator<Item = (&P, &K, &V)> {
         self.0.iter().rev().map(entry)
     }
 }
 
-/// An entry as what it is.
+/// Downcasts an entry to its concrete types.
 fn entry<'a, P: Key, K: Key, V: Value>(
     (priority, key, value): (&'a AnyKey, &'a AnyKey, &'a AnyValue),
 ) -> (&'a P, &'a K, &'a V) {
@@ -127,7 +142,8 @@ impl<P: Key, K: Key, V: Value> IntoIterator for PriorityQueue<P, K, V> {
     type Item = (P, K, V);
     type IntoIter = std::iter::Map<Entries<'static, AnyEntry>, fn(AnyEntry) -> (P, K, V)>;
 
-    /// All entries, by ascending priority, cloned as they come.
+    /// Returns an iterator over the entries, in ascending order of priority. Entries are cloned
+    /// lazily.
     fn into_iter(self) -> Self::IntoIter {
         let entries = self.0.into_contents().into_entries();
         entries.map(|(priority, key, value)| {

@@ -1,4 +1,4 @@
-//! `Set`: items, each once.
+//! The `Set` collection.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -13,26 +13,38 @@ use smalti_collections::{SetChange, contents};
 
 use crate::collections::kinds::typed::Typed;
 
-/// A replicated set: items, each once, in their order.
+/// A replicated ordered set.
 ///
-/// As a value this is what such a set holds at one moment. A clone costs nothing to speak of.
+/// A `Set` value is an immutable snapshot of the contents, and is cheap to clone. Use
+/// [`Set::writer`] or [`Set::reader`] to open the collection.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::collections::Set;
+///
+/// let users = Set::<String>::writer(&network, "users").await?;
+/// users.insert("alice".to_owned()).await?;
+/// assert!(users.contains("alice"));
+/// # Ok(()) }
+/// ```
 #[derive(Clone, PartialEq, Eq)]
 pub struct Set<T: Key>(Typed<contents::Set, T>);
 
 impl<T: Key> Set<T> {
-    /// How many items there are. O(1).
+    /// Returns the number of items. O(1).
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is none. O(1).
+    /// Returns whether the set has no items. O(1).
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether the item is in the set. O(log n).
+    /// Returns whether the set contains `item`. O(log n).
     #[must_use]
     pub fn contains<Q: Ord + ?Sized>(&self, item: &Q) -> bool
     where
@@ -41,13 +53,13 @@ impl<T: Key> Set<T> {
         self.0.contains(&Probe::new(&beside::<T, Q>(item)))
     }
 
-    /// Whether all items are in `other` too. O(n) at most.
+    /// Returns whether `other` contains every item of this set. O(n) at most.
     #[must_use]
     pub fn is_subset(&self, other: &Self) -> bool {
         self.0.is_subset(&other.0)
     }
 
-    /// All items, ascending.
+    /// Returns an iterator over the items, in ascending order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &T> {
         self.0.iter().map(AnyKey::get)
     }
@@ -69,7 +81,7 @@ impl<T: Key> IntoIterator for Set<T> {
     type Item = T;
     type IntoIter = std::iter::Map<Entries<'static, AnyKey>, fn(AnyKey) -> T>;
 
-    /// All items, ascending, cloned as they come where others hold them too.
+    /// Returns an iterator over the items, in ascending order. Shared items are cloned lazily.
     fn into_iter(self) -> Self::IntoIter {
         let items = self.0.into_contents().into_items();
         items.map(AnyKey::into_owned)

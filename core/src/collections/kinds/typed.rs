@@ -1,4 +1,4 @@
-//! Contents with the types of their elements.
+//! Attaches element types to type-erased contents.
 
 use std::marker::PhantomData;
 use std::ops::Deref;
@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use smalti_collections::contents::{Contents, shared};
 
-/// Contents of one kind, whose elements are of the types `T`.
+/// Type-erased contents of kind `C` whose elements have the types `T`.
 pub(super) struct Typed<C, T> {
     contents: Arc<C>,
     types: PhantomData<fn() -> T>,
 }
 
 impl<C: Contents, T> Typed<C, T> {
-    /// Contents whose elements are of these types.
+    /// Wraps contents, which must have the kind `C` and the element types `T`.
     pub(super) fn of(contents: Arc<dyn Contents>) -> Self {
         Self {
             contents: shared(contents),
@@ -23,7 +23,7 @@ impl<C: Contents, T> Typed<C, T> {
 }
 
 impl<C: Clone, T> Typed<C, T> {
-    /// The contents as a value of their own.
+    /// Returns the owned contents.
     pub(super) fn into_contents(self) -> C {
         Arc::unwrap_or_clone(self.contents)
     }
@@ -52,5 +52,5 @@ impl<C: PartialEq, T> PartialEq for Typed<C, T> {
     }
 }
 
-/// Where those who hold it say so of the elements.
+/// The wrapping collection types add the required bounds on the elements.
 impl<C: PartialEq, T> Eq for Typed<C, T> {}

@@ -1,8 +1,8 @@
-//! `Vec`: items one after the other.
+//! The `Vec` collection.
 
 use std::fmt;
 use std::sync::Arc;
-use std::vec::Vec as Several;
+use std::vec::Vec as StdVec;
 
 use smalti_collections::collection::{Collection, Value};
 use smalti_collections::contents::{AnyChange, Contents, Entries};
@@ -13,61 +13,73 @@ use smalti_collections::{VecChange, contents};
 
 use crate::collections::kinds::typed::Typed;
 
-/// A replicated vec: items one after the other, by place.
+/// A replicated list whose items are accessed by index.
 ///
-/// As a value this is what such a vec holds at one moment. A clone costs nothing to speak of.
+/// A `Vec` value is an immutable snapshot of the contents, and is cheap to clone. Use
+/// [`Vec::writer`] or [`Vec::reader`] to open the collection.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::collections;
+///
+/// let log = collections::Vec::<String>::writer(&network, "log").await?;
+/// let index = log.push_back("started".to_owned()).await?.output;
+/// println!("{:?}", log.get(index));
+/// # Ok(()) }
+/// ```
 #[derive(Clone, PartialEq, Eq)]
 pub struct Vec<T: Value>(Typed<contents::Vec, T>);
 
 impl<T: Value> Vec<T> {
-    /// How many items there are. O(1).
+    /// Returns the number of items. O(1).
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is none. O(1).
+    /// Returns whether the vec has no items. O(1).
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The item at this place. O(log n).
+    /// Returns the item at `index`. O(log n).
     #[must_use]
     pub fn get(&self, index: usize) -> Option<&T> {
         self.0.get(index).map(AnyValue::get)
     }
 
-    /// The first item. O(log n).
+    /// Returns the first item. O(log n).
     #[must_use]
     pub fn front(&self) -> Option<&T> {
         self.get(0)
     }
 
-    /// The last item. O(log n).
+    /// Returns the last item. O(log n).
     #[must_use]
     pub fn back(&self) -> Option<&T> {
         self.get(self.len().checked_sub(1)?)
     }
 
-    /// Whether an item equals this one. O(n).
+    /// Returns whether the vec contains an item equal to `item`. O(n).
     #[must_use]
     pub fn contains(&self, item: &T) -> bool {
         self.index_of(item).is_some()
     }
 
-    /// The first place with an item that equals this one. O(n).
+    /// Returns the index of the first item equal to `item`. O(n).
     #[must_use]
     pub fn index_of(&self, item: &T) -> Option<usize> {
         self.iter().position(|other| other == item)
     }
 
-    /// All items, by place, as they were written.
+    /// Returns the type-erased items in order. The items retain their writer's encoding.
     pub(crate) fn into_any(self) -> impl Iterator<Item = AnyValue> {
         self.0.into_contents().into_items()
     }
 
-    /// All items, by place.
+    /// Returns an iterator over the items, in order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &T> {
         self.0.iter().map(AnyValue::get)
     }
@@ -89,7 +101,7 @@ impl<T: Value> IntoIterator for Vec<T> {
     type Item = T;
     type IntoIter = std::iter::Map<Entries<'static, AnyValue>, fn(AnyValue) -> T>;
 
-    /// All items, by place, cloned as they come where others hold them too.
+    /// Returns an iterator over the items, in order. Shared items are cloned lazily.
     fn into_iter(self) -> Self::IntoIter {
         let items = self.0.into_contents().into_items();
         items.map(AnyValue::into_owned)
@@ -101,7 +113,7 @@ impl<T: Value> Collection for Vec<T> {
     type Change = VecChange<T>;
 
     fn types() -> Types {
-        Types::new::<T>(Several::new())
+        Types::new::<T>(StdVec::new())
     }
 
     fn empty() -> Box<dyn Contents> {

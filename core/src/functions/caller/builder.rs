@@ -17,7 +17,19 @@ use crate::functions::{Functions, call};
 use crate::meters::FunctionRole;
 use crate::tickets::{TicketValidator, Validators};
 
-/// How a function is called. What is not set keeps its default.
+/// A builder for a [`Caller`], returned by [`Functions::caller`].
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// use std::time::Duration;
+///
+/// use smalti::functions::Never;
+///
+/// let builder = network.functions().caller::<String, u64, Never>("shop.price");
+/// let caller = builder.idempotent().with_timeout(Duration::from_secs(5)).build();
+/// # Ok(()) }
+/// ```
 #[must_use]
 pub struct CallerBuilder<Q, R, E> {
     functions: Functions,
@@ -39,6 +51,16 @@ impl<Q, R, E> std::fmt::Debug for CallerBuilder<Q, R, E> {
 
 impl Functions {
     /// Returns a builder for a caller of `function`.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::functions::Never;
+    ///
+    /// let caller = network.functions().caller::<String, u64, Never>("shop.price").build();
+    /// let price = caller.call("bread".to_owned()).await?;
+    /// # Ok(()) }
+    /// ```
     pub fn caller<Q: Datum, R: Datum, E: Datum>(
         &self,
         function: impl Into<FunctionId>,
@@ -66,6 +88,14 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
     ///
     /// Retries after a lost connection are limited to a fifth of the calls. By default, such a call
     /// fails with [`CallError::Unknown`](super::CallError::Unknown).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.functions().caller::<String, u64, ()>("shop.price");
+    /// let caller = builder.idempotent().build();
+    /// # Ok(()) }
+    /// ```
     pub const fn idempotent(mut self) -> Self {
         self.is_idempotent = true;
         self
@@ -79,6 +109,14 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
 
     /// Sets the timeout of a call, including its retries. The default is 30 s, or 24 hours for the
     /// jobs of a [dispatcher](Self::dispatcher).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.functions().caller::<String, u64, ()>("shop.price");
+    /// let caller = builder.with_timeout(std::time::Duration::from_secs(5)).build();
+    /// # Ok(()) }
+    /// ```
     pub const fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self
@@ -88,6 +126,14 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
     ///
     /// The predicate is evaluated again whenever the node's catalog entry or round-trip time
     /// changes.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.functions().caller::<String, u64, ()>("shop.price");
+    /// let caller = builder.require(|peer| peer.tags().contains(&"gpu".into())).build();
+    /// # Ok(()) }
+    /// ```
     pub fn require(
         mut self,
         predicate: impl Fn(&PeerInfo<'_>) -> bool + Send + Sync + 'static,
@@ -96,7 +142,8 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
         self
     }
 
-    /// Calls only handlers whose node has a [ticket](crate::tickets) that `validator` takes; where this is called several times, a good ticket for each.
+    /// Calls only handlers whose node has a [ticket](crate::tickets) that `validator` accepts. If
+    /// this method is called several times, the node needs a valid ticket for each validator.
     ///
     /// A request is never sent to any other handler. If the handler's ticket expires during a call,
     /// the call fails with [`HandlerTicketExpired`](super::CallError::HandlerTicketExpired), unless
@@ -110,6 +157,15 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
     ///
     /// The condition affects [`Caller::is_online`] and [`When::online`](super::When::online). It
     /// does not delay calls or restrict their handlers; use [`require`](Self::require) for that.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.functions().caller::<String, u64, ()>("shop.price");
+    /// let caller = builder.online_when(|handlers| handlers.minimum_of(2)).build();
+    /// caller.when().online().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn online_when(mut self, condition: impl FnOnce(PeerCondition) -> PeerCondition) -> Self {
         self.online_when = condition(PeerCondition::default());
         self

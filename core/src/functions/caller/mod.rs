@@ -1,4 +1,5 @@
-//! Calls a function. The [`Router`] state machine makes the decisions, and this module does the I/O.
+//! Calls a function. The [`Router`] state machine makes the decisions, and this module does the
+//! I/O.
 
 mod builder;
 mod replies;
@@ -36,6 +37,16 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// full. All callers on a node avoid a handler that is unreachable or fails far more often than the
 /// others. A call is retried if its handler cannot have started it. Otherwise it is retried only if
 /// the function is [idempotent](CallerBuilder::idempotent) or the call has a [key](Self::with_key).
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::functions::Never;
+///
+/// let caller = network.functions().caller::<String, u64, Never>("shop.price").build();
+/// println!("bread costs {}", caller.call("bread".to_owned()).await?);
+/// # Ok(()) }
+/// ```
 #[doc(alias("rpc", "client"))]
 pub struct Caller<Q, R, E> {
     core: Arc<Core>,
@@ -64,6 +75,16 @@ impl<Q, R, E> Clone for Caller<Q, R, E> {
 
 impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
     /// Returns a caller with the given timeout, which covers all retries. The default is 30 s.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::functions::{Caller, Never};
+    /// # async fn example(caller: Caller<String, u64, Never>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// let impatient = caller.with_timeout(std::time::Duration::from_millis(200));
+    /// let price = impatient.call("bread".to_owned()).await?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self {
@@ -73,6 +94,18 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
     }
 
     /// Returns a caller whose calls end no later than `call`, for use inside a handler.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::functions::{CallContext, CallError, Caller};
+    ///
+    /// async fn quote(
+    ///     prices: &Caller<String, u64, ()>,
+    ///     call: &CallContext,
+    /// ) -> Result<u64, CallError<()>> {
+    ///     prices.within(call).call("bread".to_owned()).await
+    /// }
+    /// ```
     #[must_use]
     pub fn within(&self, call: &CallContext) -> Self {
         Self {
@@ -84,13 +117,24 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
     /// Returns a caller whose calls have the idempotency key `key`. Use a new random key for each
     /// logical request, and the same key to retry that request.
     ///
-    /// A handler runs the function once for each key of this node, and returns the stored outcome to
-    /// retries for up to 120 s and 4,096 calls. It refuses a different request with the same key
+    /// A handler runs the function once for each key of this node, and returns the stored outcome
+    /// to retries for up to 120 s and 4,096 calls. It refuses a different request with the same key
     /// ([`KeyReused`](super::CallRefusal::KeyReused)).
     ///
     /// One call never runs twice. If its handler restarts or stays unreachable, it fails with
     /// [`CallError::Unknown`]. A later call with the same key goes to the same handler while that
     /// handler is reachable. Otherwise the later call goes to another handler and runs again.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::functions::{Caller, Never};
+    /// # async fn example(caller: Caller<String, u64, Never>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// # let request_id = [7; 16];
+    /// let keyed = caller.with_key(request_id);
+    /// let receipt = keyed.call("charge order 1001".to_owned()).await?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn with_key(&self, key: Key) -> Self {
         Self {
@@ -104,6 +148,15 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
     /// Nodes that see the same healthy handlers select the same one, by rendezvous hashing. If a
     /// handler joins or fails, only its share of the keys moves. A call waits for its handler even
     /// if others are idle. Routing provides cache locality, not mutual exclusion.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::functions::{Caller, Never};
+    /// # async fn example(caller: Caller<String, u64, Never>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// let visits = caller.routed_by("alice").call("alice".to_owned()).await?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn routed_by(&self, key: impl AsRef<[u8]>) -> Self {
         Self {
@@ -127,6 +180,15 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
     ///
     /// # Cancel safety
     /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::functions::{Caller, Never};
+    /// # async fn example(caller: Caller<String, u64, Never>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// caller.available().await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn available(&self) -> Result<(), Stopped> {
         self.when().available().await
     }
@@ -143,10 +205,29 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
         When(self.core.clone())
     }
 
-    /// Calls the function. Where the future is dropped before it completes, the handler is told to give it up.
+    /// Calls the function and waits for its reply.
     ///
     /// # Errors
-    /// [`CallError`], which says whether the function [may have run](CallError::may_have_run).
+    /// Fails if the function returns an error, if no handler accepts the call or replies before the
+    /// timeout, if the handler fails during the call, or if the request or reply cannot be encoded
+    /// or decoded. [`CallError::may_have_run`] reports whether the function may have run.
+    ///
+    /// # Cancel safety
+    /// Dropping the future cancels the call at the handler. The function may have run, and
+    /// continues if the call has a key or the handler runs calls to completion.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::functions::{Caller, Never};
+    /// # async fn example(caller: Caller<String, u64, Never>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// match caller.call("bread".to_owned()).await {
+    ///     Ok(price) => println!("bread costs {price}"),
+    ///     Err(error) if error.may_have_run() => println!("the function may have run: {error}"),
+    ///     Err(error) => println!("safe to retry: {error}"),
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn call(&self, request: Q) -> Result<R, CallError<E>> {
         let mut replies = self.send(payload(&request)?).await?;
         match replies.recv().await {
@@ -155,10 +236,28 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
         }
     }
 
-    /// Calls a function that gives several replies; completes when the first is there. Dropping what it gives tells the handler to stop.
+    /// Calls a streaming function, and waits until its first reply has arrived.
+    ///
+    /// Dropping the returned stream cancels the call.
     ///
     /// # Errors
-    /// As [`call`](Self::call), except for errors of the function itself, which come in their place among the replies.
+    /// Fails under the same conditions as [`call`](Self::call), except that the function's own
+    /// errors are delivered in the stream.
+    ///
+    /// # Cancel safety
+    /// Dropping the future cancels the call, as with [`call`](Self::call).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::functions::{Caller, Never};
+    /// # async fn example(caller: Caller<String, u64, Never>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut history = caller.stream("bread".to_owned()).await?;
+    /// while let Some(price) = history.recv().await {
+    ///     println!("{}", price?);
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn stream(&self, request: Q) -> Result<Replies<R, E>, CallError<E>> {
         self.send(payload(&request)?).await.map(Replies::new)
     }

@@ -21,6 +21,18 @@ use crate::functions::attempt::Answer;
 /// The stream never lags, because a slow receiver applies backpressure to the handler. Dropping it
 /// cancels the call. An error ends the stream, except for [`CallError::Decode`], which affects only
 /// one reply.
+///
+/// # Examples
+/// ```no_run
+/// # use smalti::functions::{Caller, Never};
+/// # async fn example(caller: Caller<String, u64, Never>)
+/// # -> Result<(), Box<dyn std::error::Error>> {
+/// let mut replies = caller.stream("bread".to_owned()).await?;
+/// while let Some(reply) = replies.recv().await {
+///     println!("{}", reply?);
+/// }
+/// # Ok(()) }
+/// ```
 pub struct Replies<R, E>(ReusableBoxFuture<'static, Received<R, E>>);
 
 type Received<R, E> = (Option<Result<R, CallError<E>>>, ReplyReader<R, E>);

@@ -27,7 +27,7 @@ pub(in crate::functions) struct Core {
     pub(in crate::functions) is_idempotent: bool,
     pub(super) excludes_local: bool,
     pub(super) schema: Digest,
-    /// The type of requests, for handlers that have other types.
+    /// The schema of requests, for handlers that have different types.
     pub(super) request: Described,
     pub(super) predicates: Vec<PeerPredicate>,
     pub(super) gate: Option<Gate>,
@@ -43,7 +43,7 @@ pub(super) struct State {
     /// The catalog from which the handlers were read.
     catalog: Catalog,
     handlers: BTreeSet<PeerId>,
-    /// The handlers that have other types.
+    /// The handlers whose types differ from the caller's.
     pub(super) others: BTreeSet<PeerId>,
 }
 
@@ -162,7 +162,8 @@ impl Core {
         failure.into()
     }
 
-    /// Waits until fewer than the maximum number of calls are running, or returns `None` at `deadline`.
+    /// Waits until fewer than the maximum number of calls are running, or returns `None` at
+    /// `deadline`.
     pub(super) async fn permit(&self, deadline: Instant) -> Option<OwnedSemaphorePermit> {
         if let Ok(permit) = self.running.clone().try_acquire_owned() {
             return Some(permit);
@@ -194,14 +195,14 @@ impl Core {
             .0
             .discovery
             .catalog_watch_for(&self.predicates);
-        // The catalog is locked while this closure runs. Locking the state or calling a predicate of
-        // the application could therefore deadlock.
+        // The catalog is locked while this closure runs. Locking the state or calling a predicate
+        // of the application could therefore deadlock.
         let has_newcomer = |catalog: &Catalog| {
             let mut touched = catalog.touched_since(&seen).into_iter();
             touched.any(|it| !handlers.contains(&it) && self.served_by(catalog, &it).is_some())
         };
         if catalog.wait_for(has_newcomer).await.is_err() {
-            // The node shuts down.
+            // The node is shutting down.
             std::future::pending::<()>().await;
         }
     }
@@ -210,7 +211,8 @@ impl Core {
     pub(super) fn refreshed(&self) -> MutexGuard<'_, State> {
         let catalog = self.functions.0.discovery.catalog();
         let seen = self.state().catalog.clone();
-        // The application's predicates may ask for whatever they like, so the state is not locked meanwhile.
+        // The application's predicates may call back into the caller, so the state is not locked
+        // while they run.
         let touched = catalog.touched_since(&seen).into_iter().map(|peer| {
             let schema = self.served_by(&catalog, &peer);
             (

@@ -26,7 +26,7 @@ use crate::tickets::while_admitted;
 pub(in crate::functions) struct Running {
     pub(super) core: Arc<Core>,
     pub(super) attempt: Attempt,
-    /// The start of the call, and of this attempt.
+    /// The start time of the call, including earlier attempts.
     call_begun: Instant,
     begun: Instant,
     /// The time until the first answer.

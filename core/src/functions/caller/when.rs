@@ -25,7 +25,6 @@ use crate::task::stopped::Stopped;
 ///
 /// # Examples
 /// ```
-/// # use smalti_core as smalti;
 /// use smalti::functions::{Caller, Never, Stopped};
 ///
 /// async fn wait_for_redundancy(caller: &Caller<u64, u64, Never>) -> Result<(), Stopped> {

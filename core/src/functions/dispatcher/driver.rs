@@ -1,7 +1,7 @@
 //! The task that runs the [`Scheduler`] of a dispatcher.
 //!
 //! The tasks of jobs are not cancelled with the node, because each job must reach a callback. They
-//! end by themselves when the node's functions close.
+//! end automatically when the node's functions close.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -56,7 +56,7 @@ pub(super) enum Event<Q> {
     Returned(JobId, Job<Q>, Setback),
 }
 
-/// Starts the driver. It ends once the dispatcher is closed or cancelled, and no job is left.
+/// Starts the driver, which ends once the dispatcher is closed or cancelled and no job is left.
 pub(super) fn start<Q: Datum, R: Datum, E: Datum>(
     tasks: &Tasks,
     core: Arc<Core>,
@@ -129,7 +129,7 @@ impl<Q: Datum, R: Datum, E: Datum> Driver<Q, R, E> {
         self.reservations.cancel();
     }
 
-    /// Handles the queued events, carries out the resulting actions, and returns the next timeout.
+    /// Handles the queued events, executes the resulting actions, and returns the next timeout.
     fn turn(
         &mut self,
         queue: &mut mpsc::UnboundedReceiver<Event<Q>>,

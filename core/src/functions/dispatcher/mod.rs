@@ -33,8 +33,8 @@ type OnFailed<Q, E> = Box<dyn Fn(Q, CallError<E>) + Send + Sync>;
 /// Jobs wait in the dispatcher, oldest first, until a worker has a free slot. If a worker fails and
 /// may have started a job, the job is retried only if the function is idempotent, up to the
 /// [maximum number of attempts](DispatcherBuilder::with_max_attempts). The
-/// [timeout](CallerBuilder::with_timeout) of a job includes its waiting time, and is 24 h by default.
-/// Every job ends in exactly one of [`on_done`](DispatcherBuilder::on_done) and
+/// [timeout](CallerBuilder::with_timeout) of a job includes its waiting time, and is 24 h by
+/// default. Every job ends in exactly one of [`on_done`](DispatcherBuilder::on_done) and
 /// [`on_failed`](DispatcherBuilder::on_failed).
 ///
 /// Closing the sink waits until all jobs have ended. If the dispatcher is dropped or its node shuts
@@ -42,6 +42,18 @@ type OnFailed<Q, E> = Box<dyn Fn(Q, CallError<E>) + Send + Sync>;
 ///
 /// Jobs are stored in this node's memory. Store jobs that must survive a crash of this node in a
 /// [`PriorityQueue`](crate::collections::PriorityQueue).
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// use futures_util::SinkExt;
+///
+/// let builder = network.functions().caller::<String, u64, ()>("resize").idempotent();
+/// let mut jobs = builder.dispatcher().on_done(|len| println!("{len} bytes")).build();
+/// jobs.send("photo.png".to_owned()).await?;
+/// jobs.close().await?;
+/// # Ok(()) }
+/// ```
 pub struct Dispatcher<Q, R, E> {
     events: mpsc::UnboundedSender<Event<Q>>,
     room: PollSemaphore,
@@ -134,6 +146,14 @@ impl<Q, R, E> fmt::Debug for Dispatcher<Q, R, E> {
 }
 
 /// A builder for a [`Dispatcher`].
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// let builder = network.functions().caller::<String, u64, ()>("resize").idempotent();
+/// let jobs = builder.dispatcher().with_in_flight(64).with_max_attempts(3).build();
+/// # Ok(()) }
+/// ```
 #[must_use]
 pub struct DispatcherBuilder<Q, R, E> {
     caller: CallerBuilder<Q, R, E>,
@@ -183,13 +203,31 @@ impl<Q: Datum, R: Datum, E: Datum + fmt::Debug> DispatcherBuilder<Q, R, E> {
     }
 
     /// Sets the callback for the reply of each successful job. By default, replies are dropped.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.functions().caller::<String, u64, ()>("resize").dispatcher();
+    /// let jobs = builder.on_done(|len| println!("wrote {len} bytes")).build();
+    /// # Ok(()) }
+    /// ```
     pub fn on_done(mut self, callback: impl Fn(R) + Send + Sync + 'static) -> Self {
         self.on_done = Box::new(callback);
         self
     }
 
-    /// Sets the callback for each job that has failed, timed out or been cancelled. By default, the
-    /// error is logged. [`CallError::may_have_run`] tells whether the job can be submitted again.
+    /// Sets the callback for each job that has failed, timed out or been cancelled.
+    ///
+    /// By default, the error is logged. [`CallError::may_have_run`] reports whether the job may
+    /// have run, and thus whether it is safe to submit again.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.functions().caller::<String, u64, ()>("resize").dispatcher();
+    /// let jobs = builder.on_failed(|path, error| eprintln!("{path}: {error}")).build();
+    /// # Ok(()) }
+    /// ```
     pub fn on_failed(mut self, callback: impl Fn(Q, CallError<E>) + Send + Sync + 'static) -> Self {
         self.on_failed = Some(Box::new(callback));
         self

@@ -1,17 +1,21 @@
-//! Commands as they are in the log.
+//! The encoding of commands in the log.
 //!
-//! A command goes with the label of the schema that it is written in, so that members whose command type is another one read
-//! it by names. The schemas themselves are in the log, too: a member sends its own with its commands until it has applied one of
-//! them. So what a label means is a part of the replicated state, the same on all members, and every snapshot has it.
+//! Each command is labelled with its schema, so that members with a different command type can
+//! decode it by field and variant names. The schemas are stored in the log too: a member includes
+//! its schema in its commands until it has applied one of them. The mapping from labels to schemas
+//! is therefore part of the replicated state. It is identical on all members, and every snapshot
+//! contains it.
 //!
 //! ```text
-//! command                                                 the batch has the label, and the schema is in the log
-//! label (8 bytes), command                                the batch has none
-//! zero (8 bytes), label (8 bytes), schema, command        nor is the schema in the log before
+//! command                           the batch has the label, and the schema is in the log
+//! label (8 bytes), command          the batch has no label
+//! zero (8 bytes), label (8 bytes),  the batch has no label, and the schema is not in the log yet
+//!     schema, command
 //! ```
 //!
-//! While voters have several types, each command is written so that it means the same to all of them: see
-//! [`Writer`]. A member that meets a command which it cannot read all the same stops, and the others go on.
+//! While the voters have different command types, [`Writer`] encodes each command so that it means
+//! the same to all of them. A member that still cannot decode a command stops, and the other
+//! members continue.
 
 mod reader;
 #[cfg(test)]
@@ -26,25 +30,26 @@ use smalti_base::schema::Schema;
 pub(super) use tests::introduced;
 pub(super) use writer::{Incompatible, Writer};
 
-/// The most schemas that a group remembers: as many types have its commands had since the oldest entry that anybody needs.
+/// The maximum number of schemas that a group retains. This limits the number of command types
+/// since the oldest entry that any member still needs.
 const SCHEMAS_MAX: usize = 256;
 
-/// Stands for a schema in the log: the first bytes of its digest.
+/// The identifier of a schema in the log, which is a prefix of the schema's digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Label(u64);
 
-/// Bytes of a label.
+/// The length of a label, in bytes.
 const LABEL_LEN: usize = 8;
 
 impl Label {
-    /// What is in the place of a label that follows: in a batch, where each command has its own, and in a command, where the schema follows as
-    /// well.
+    /// A placeholder that means "the label follows". As the label of a batch, it indicates that
+    /// each command has its own label. In a command, it indicates that a label and a schema follow.
     const FOLLOWS: Self = Self(0);
 
     fn of(schema: &Schema) -> Self {
         let digest = schema.digest();
         let [a, b, c, d, e, f, g, h, ..] = *digest.as_bytes();
-        // Zero stands for something else.
+        // Zero is reserved for `FOLLOWS`.
         Self(u64::from_le_bytes([a, b, c, d, e, f, g, h]).max(1))
     }
 
@@ -52,7 +57,7 @@ impl Label {
         self.0.to_le_bytes()
     }
 
-    /// The label that `bytes` begin with, and what follows it.
+    /// Splits `bytes` into the leading label and the remainder.
     fn split(bytes: &[u8]) -> Option<(Self, &[u8])> {
         let (label, rest) = bytes.split_first_chunk()?;
         Some((Self(u64::from_le_bytes(*label)), rest))

@@ -1,4 +1,4 @@
-//! Reads commands from the log, whoever has written them.
+//! Decodes commands from the log, regardless of which version of the application wrote them.
 
 use std::sync::Arc;
 
@@ -11,42 +11,45 @@ use smalti_consensus::RestoreError;
 
 use super::{Label, SCHEMAS_MAX, Writer};
 
-/// The schemas that the log has shown so far, the latest used first.
+/// A command decoder that tracks the schemas in the log, most recently used first.
 ///
-/// A function of the log alone: which schemas are known decides which commands are applied.
+/// The set of known schemas must depend only on the log, because it determines which commands are
+/// applied.
 pub(in crate::groups) struct Reader {
     known: Vec<Known>,
-    /// What the batch has for a label.
+    /// The label of the current batch.
     batch: Label,
-    /// Commands are read as they are: they describe themselves, or the batch has this node's own label, which was the latest.
+    /// Whether commands can be decoded directly. This is the case if they describe themselves, or
+    /// if the batch has this node's label and that label is the most recently used.
     is_plain: bool,
-    /// The schema of this node's commands.
+    /// The label of this node's command schema.
     own: Option<Label>,
-    /// Where commands are written, which needs to know what is in the log.
+    /// The encoder, which must be notified of the schemas in the log.
     writer: Arc<Writer>,
 }
 
 struct Known {
     label: Label,
-    /// The schema as it is in the log; empty where its type has none that can be told.
+    /// The encoded schema from the log. Empty if the type cannot be described by a schema.
     bytes: Bytes,
-    /// The same as a value, unless it is this node's own.
+    /// The decoded schema, unless it is this node's own.
     schema: Option<Arc<Schema>>,
 }
 
-/// Why a command was not read.
+/// The reason why a command cannot be decoded.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::groups) enum Unread {
-    /// No member reads it: it is not what its schema says, or a type refuses the value.
+    /// No member can decode the command, because it does not match its schema or a type rejects its
+    /// value.
     ByAll,
-    /// Its schema is not in the log, any more or yet.
+    /// The command's schema is not in the log yet, or has been evicted.
     Unknown,
-    /// Others read it, and this node's type cannot.
+    /// Other members can decode the command, but this node's type cannot.
     Here(Box<Difference>),
 }
 
 impl Reader {
-    /// A reader before the first entry.
+    /// Creates a decoder for an empty log.
     pub(in crate::groups) fn new(writer: Arc<Writer>) -> Self {
         let own = writer.label();
         Self {
@@ -58,7 +61,7 @@ impl Reader {
         }
     }
 
-    /// Takes note of the label of the batch whose commands are read next.
+    /// Sets the label of the batch whose commands are decoded next.
     pub(in crate::groups) fn expect(&mut self, label: u64) {
         self.batch = Label(label);
         self.look_whether_plain();
@@ -71,10 +74,10 @@ impl Reader {
             .is_none_or(|own| self.batch == own && latest == Some(own));
     }
 
-    /// The command that an entry holds.
+    /// Decodes a command.
     ///
     /// # Errors
-    /// [`Unread`].
+    /// Returns an [`Unread`] that specifies which members cannot decode the command.
     #[inline]
     pub(in crate::groups) fn read<C: DeserializeOwned>(
         &mut self,
@@ -90,11 +93,12 @@ impl Reader {
         wire::decode_bounded(body).map_err(|error| self.why_unread(body, &error))
     }
 
-    /// Why a command in the own schema was not read.
+    /// Classifies a failure to decode a command that has this node's schema.
     #[cold]
     fn why_unread(&self, command: &[u8], error: &DecodeError) -> Unread {
         match self.writer.schema() {
-            // The type refuses a value that its schema allows. That of another version may take it, and it was applied there.
+            // The type rejects a value that its schema allows. Another version of the type may
+            // accept the value, so other members may have applied the command.
             Some(schema) if recast(command, schema, schema).is_ok() => {
                 let path = text::escape(schema.name().unwrap_or("command"));
                 here(path, "a value", error.to_string())
@@ -103,7 +107,7 @@ impl Reader {
         }
     }
 
-    /// The command without what goes before it, and its schema where that is not this node's own.
+    /// Returns the command without its header, and its schema unless that is this node's own.
     #[inline(never)]
     fn find_body<'a>(
         &mut self,
@@ -134,7 +138,7 @@ impl Reader {
         }
     }
 
-    /// Puts the schema with this label first.
+    /// Marks the schema with this label as the most recently used.
     fn find(&mut self, label: Label) -> Result<(), Unread> {
         let at = self.known.iter().position(|known| known.label == label);
         let at = at.ok_or(Unread::Unknown)?;
@@ -145,7 +149,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Takes in the schema that `bytes` begin with, and gives the command behind it.
+    /// Registers the schema at the start of `bytes`, and returns the command that follows it.
     fn introduce<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8], Unread> {
         let (label, rest) = Label::split(bytes).ok_or(Unread::ByAll)?;
         let mut values = Values::new(rest);
@@ -161,42 +165,43 @@ impl Reader {
         Ok(command)
     }
 
-    /// Tells the writer what need not be sent any more, and what was written last.
+    /// Notifies the encoder of the schemas that it no longer needs to send, and of the latest
+    /// schema.
     fn tell(&self) {
         let labels = self.known.iter().map(|known| known.label);
         let latest = self.known.first().and_then(|known| known.schema.clone());
         self.writer.set_in_log(labels.collect(), latest);
     }
 
-    /// The schemas as a chunk of a snapshot.
+    /// Encodes the schemas as a snapshot chunk.
     pub(in crate::groups) fn chunk(&self) -> Bytes {
         let known = self.known.iter().map(|known| (known.label.0, &known.bytes));
         let known: Vec<_> = known.collect();
         Bytes::from(wire::encode(&known).expect("numbers and bytes can always be encoded"))
     }
 
-    /// Takes over the schemas of a snapshot.
+    /// Restores the schemas from a snapshot.
     ///
     /// # Errors
-    /// Where the chunk is none of [`chunk`](Self::chunk). Nothing has changed then.
+    /// Fails without effect if `chunk` was not produced by [`chunk`](Self::chunk).
     pub(in crate::groups) fn restore(&mut self, chunk: &[u8]) -> Result<(), RestoreError> {
-        let malformed = |why: &dyn std::fmt::Display| RestoreError(format!("its schemas: {why}"));
+        let malformed = |why: &dyn std::fmt::Display| RestoreError(format!("invalid command schemas: {why}"));
         let known: Vec<(u64, Bytes)> = wire::decode(chunk).map_err(|error| malformed(&error))?;
         let known = known.into_iter().take(SCHEMAS_MAX);
         let known = known.map(|(label, bytes)| Known::new(Label(label), bytes, self.own));
         let known: Option<Vec<Known>> = known.collect();
-        self.known = known.ok_or_else(|| malformed(&"one is not what its label says"))?;
+        self.known = known.ok_or_else(|| malformed(&"a schema does not match its label"))?;
         self.tell();
         Ok(())
     }
 }
 
-/// A command that a type of another schema has written.
+/// Decodes a command that was encoded with another schema.
 #[inline(never)]
 fn read_as<C: DeserializeOwned>(body: &[u8], schema: &Schema) -> Result<C, Unread> {
     decode_as(body, schema).map_err(|error| match error {
         ReadError::Differs(difference) => Unread::Here(Box::new(difference)),
-        // The type that has written it may take it, and it was applied there.
+        // The writer's type may accept the value, so other members may have applied the command.
         ReadError::Refused { path, reason } => here(path, "a value", reason),
         ReadError::Malformed(_) => Unread::ByAll,
     })
@@ -212,9 +217,9 @@ fn here(path: String, there: &str, here: String) -> Unread {
 }
 
 impl Known {
-    /// The schema with this label; `None` where the bytes are another one, or none.
+    /// Parses a schema. Returns `None` if the bytes are not a schema or do not match `label`.
     fn new(label: Label, bytes: Bytes, own: Option<Label>) -> Option<Self> {
-        // Looked at by all, whose own it may be, so that all come to the same.
+        // Every member validates the schema, even its own, so that all reach the same result.
         let schema = match bytes.is_empty() {
             true => None,
             false => Some(Schema::from_bytes(&bytes).ok()?),

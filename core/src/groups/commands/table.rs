@@ -1,4 +1,4 @@
-//! The table of the book that says what becomes of a type that changes: each cell is found out here.
+//! Tests every cell of the book's schema evolution table.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -11,15 +11,15 @@ use super::tests::{read_by, set_voter, written};
 use super::{Incompatible, Writer};
 use crate::groups::{Serialized, Snapshot as _, StateMachine};
 
-/// A type that travels, before or after a change.
+/// A serialized type, before or after a change.
 trait Item: Serialize + DeserializeOwned + Send + 'static {
-    /// A value that says no more than the other version can.
+    /// Returns a value that both versions can represent.
     fn plain() -> Self;
-    /// A value that uses what is new.
+    /// Returns a value that uses the change.
     fn novel() -> Self;
 }
 
-/// Executes items.
+/// A state machine whose commands are items.
 struct Machine<T>(std::marker::PhantomData<fn() -> T>);
 
 impl<T: Item> StateMachine for Machine<T> {
@@ -40,12 +40,13 @@ impl<T: Item> StateMachine for Machine<T> {
     fn restore(&mut self, _: Serialized<()>) {}
 }
 
-/// Whether `R` reads what `W` has written.
+/// Returns whether `R` can decode a value that `W` has encoded.
 fn reads<W: Item, R: Item>(value: &W) -> bool {
     decode_as::<R>(&wire::encode(value).unwrap(), Schema::of::<W>()).is_ok()
 }
 
-/// Whether a node of version `W` executes a command while a voter of version `R` is there, and the voter reads it.
+/// Returns whether a node of version `W` can execute a command that a voter of version `R` must
+/// decode.
 fn executes<W: Item, R: Item>(value: &W) -> bool {
     let [own, theirs] = [Writer::of::<Machine<W>>(), Writer::of::<Machine<R>>()];
     set_voter(&own, &theirs);
@@ -56,7 +57,8 @@ fn executes<W: Item, R: Item>(value: &W) -> bool {
     }
 }
 
-/// Whether a node of version `W` writes a value to a collection while a voter of version `R` is there, which reads it.
+/// Returns whether a node of version `W` can write a collection value that a voter of version `R`
+/// must decode.
 fn keeps<W: Item, R: Item>(value: &W) -> bool {
     let [own, theirs] = [TypeInfo::of::<W>(), TypeInfo::of::<R>()].map(Writer::of_values);
     set_voter(&own, &theirs);
@@ -70,7 +72,7 @@ fn keeps<W: Item, R: Item>(value: &W) -> bool {
     judged.is_ok()
 }
 
-/// Whether a node of version `R` restores the state of one of version `W`.
+/// Returns whether a node of version `R` can restore a snapshot of version `W`.
 fn restores<W: Item, R: Item>(value: W) -> bool {
     Serialized::<R>::from_chunks(&Serialized(value).chunks(64)).is_ok()
 }
@@ -84,53 +86,54 @@ fn streams<Old: Item, New: Item>() -> &'static str {
     let new_reads = consumes::<Old, New>(&Old::plain());
     let old_reads = [New::plain(), New::novel()].map(|value| consumes::<New, Old>(&value));
     match (new_reads, old_reads) {
-        (true, [true, true]) => "read by both versions",
-        (true, [true, false]) => "read by both; old consumers miss new values",
-        (true, [false, _]) => "new consumers read old messages",
-        (false, [true, _]) => "old consumers read new messages",
-        (false, _) => "neither reads the other",
+        (true, [true, true]) => "compatible",
+        (true, [true, false]) => "old consumers skip new values",
+        (true, [false, _]) => "upgrade consumers first",
+        (false, [true, _]) => "upgrade producers first",
+        (false, _) => "incompatible",
     }
 }
 
 fn commands<Old: Item, New: Item>() -> &'static str {
     let of_old = executes::<Old, New>(&Old::plain());
     let of_new = [New::plain(), New::novel()].map(|value| executes::<New, Old>(&value));
-    // What is in the log already.
+    // A new node must decode the commands that are already in the log.
     let joins = reads::<Old, New>(&Old::plain());
     match (of_old, of_new) {
-        _ if !joins => "new nodes cannot join",
-        (true, [true, true]) => "executed",
-        (true, [true, false]) => "executed; new values once all voters know them",
-        (true, [false, _]) => "refused on new nodes until all voters are new",
-        (false, _) => "refused while there are voters of both versions",
+        _ if !joins => "incompatible",
+        (true, [true, true]) => "compatible",
+        (true, [true, false]) => "new values after upgrade",
+        (true, [false, _]) => "only old nodes write",
+        (false, _) => "rejected during upgrade",
     }
 }
 
 fn collections<Old: Item, New: Item>() -> &'static str {
     let of_old = keeps::<Old, New>(&Old::plain());
     let of_new = [New::plain(), New::novel()].map(|value| keeps::<New, Old>(&value));
-    // What is in it already.
+    // A new node must decode the values that are already in the collection.
     let opens = reads::<Old, New>(&Old::plain());
     match (of_old, of_new) {
-        _ if !opens => "new nodes cannot open it",
-        (true, [true, true]) => "read by both versions",
-        (true, [true, false]) => "read by both; new values once all voters know them",
-        (true, [false, _]) => "written by old nodes until all voters are new",
-        (false, _) => "refused while there are voters of both versions",
+        _ if !opens => "incompatible",
+        (true, [true, true]) => "compatible",
+        (true, [true, false]) => "new values after upgrade",
+        (true, [false, _]) => "only old nodes write",
+        (false, _) => "rejected during upgrade",
     }
 }
 
 fn state<Old: Item, New: Item>() -> &'static str {
     let back = [New::plain(), New::novel()].map(restores::<New, Old>);
     match (restores::<Old, New>(Old::plain()), back) {
-        (true, [true, true]) => "read, also by old nodes",
-        (true, [true, false]) => "read; no way back from new values",
-        (true, [false, _]) => "read; no way back",
-        (false, _) => "refused, and left as it is",
+        (true, [true, true]) => "compatible",
+        (true, [true, false]) => "no rollback after new values",
+        (true, [false, _]) => "no rollback",
+        (false, _) => "incompatible",
     }
 }
 
-/// A row for each change: the types before and after it, with a value that both can have, and one that uses what is new.
+/// Defines one row per change: the old and the new type, a value that both can represent, and a
+/// value that uses the change.
 macro_rules! changes {
     ($($module:ident $change:literal: $old:item = $old_plain:expr; $new:item = $new_plain:expr, $new_novel:expr;)*) => {
         $(mod $module {
@@ -188,7 +191,7 @@ changes! {
     rename_alias "rename a field, with `#[serde(alias = \"..\")]`":
         pub(in super::super) struct T { a: u8 } = T { a: 1 };
         pub(in super::super) struct T { #[serde(alias = "a")] b: u8 } = T { b: 1 }, T { b: 1 };
-    rename_in_code "rename a field in the code alone, with `#[serde(rename = \"..\")]`":
+    rename_in_code "rename a field in the code only, with `#[serde(rename = \"..\")]`":
         pub(in super::super) struct T { a: u8 } = T { a: 1 };
         pub(in super::super) struct T { #[serde(rename = "a")] b: u8 } = T { b: 1 }, T { b: 1 };
     reorder "reorder fields or variants":
@@ -218,7 +221,7 @@ changes! {
     variant_other_fields "add a variant with fields, even if the old type has `#[serde(other)]`":
         pub(in super::super) enum T { A, #[serde(other)] Other } = T::A;
         pub(in super::super) enum T { A, B { b: u8 }, #[serde(other)] Other } = T::A, T::B { b: 1 };
-    variant_removed "remove a variant that nobody has written":
+    variant_removed "remove an unused variant":
         pub(in super::super) enum T { A, B(u8) } = T::A;
         pub(in super::super) enum T { A } = T::A, T::A;
 }
@@ -226,7 +229,7 @@ changes! {
 #[test]
 fn the_book_says_what_becomes_of_each_change() {
     let page = include_str!("../../../../docs/src/types.md");
-    let header = "| change | streams | commands of groups | values of collections | stored state |";
+    let header = "| Change | Streams | Group commands | Collection values | Stored state |";
     let documented: Vec<Vec<&str>> = page
         .lines()
         .skip_while(|line| *line != header)

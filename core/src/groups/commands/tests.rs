@@ -15,7 +15,7 @@ use crate::groups::bytewise::Answer;
 use crate::groups::erased::Erased;
 use crate::groups::{Serialized, StateMachine, Stopped};
 
-/// The command with these bytes as it is in the log at first, whatever they are.
+/// Prefixes arbitrary command bytes with the writer's label and schema, like a first command.
 pub(in crate::groups) fn introduced(writer: &Writer, command: &[u8]) -> Vec<u8> {
     let mut written = BytesMut::new();
     written.extend_from_slice(&Label::FOLLOWS.to_bytes());
@@ -26,7 +26,7 @@ pub(in crate::groups) fn introduced(writer: &Writer, command: &[u8]) -> Vec<u8> 
     written.to_vec()
 }
 
-/// Declares a state machine that adds up numbers, with commands and a state of its own version.
+/// Declares one version of a state machine that sums numbers, with its own command and state types.
 macro_rules! version {
     ($module:ident, { $($command:item)* }, { $($state:item)* }, |$sum:ident, $op:ident| $apply:expr) => {
         mod $module {
@@ -126,7 +126,7 @@ fn apply(machine: &mut Erased, command: &[u8]) -> Answer<u64> {
     wire::decode(&machine.apply(context, command)).unwrap_or(Answer::Unknown)
 }
 
-/// A command as it is in a batch without a label.
+/// Encodes a command for a batch without a label.
 pub(super) fn written<C: Serialize + serde::de::DeserializeOwned + 'static>(
     writer: &Writer,
     command: &C,
@@ -155,7 +155,7 @@ fn write_for<C: Serialize + serde::de::DeserializeOwned + 'static>(
     })
 }
 
-/// Whether a machine that has seen nothing yet reads a command.
+/// Returns whether a new state machine of type `M` can decode a command.
 pub(super) fn read_by<M: StateMachine>(command: &[u8]) -> bool {
     let writer = Arc::new(Writer::of::<M>());
     Reader::new(writer).read::<M::Command>(command).is_ok()
@@ -172,7 +172,7 @@ pub(super) fn set_voter(writer: &Writer, voter: &Writer) {
     writer.set_readers(vec![(PEER, Some(Arc::new(command_type)))]);
 }
 
-/// Has `machine` know that a voter has the type of `other`.
+/// Notifies `machine` of a voter that has the command type of `other`.
 fn meet(machine: &Erased, other: &Erased) {
     set_voter(machine.writer(), other.writer());
 }
@@ -195,7 +195,7 @@ fn the_schema_goes_with_commands_until_it_is_in_the_log() {
     // The label, the variant and the number.
     assert_eq!(second.len(), 10);
     assert_eq!(apply(&mut machine, &second), Answer::Output(6));
-    // Elsewhere it is not known, on a member of the same type as on any other.
+    // Other members do not know the schema yet, even if they have the same type.
     for mut other in [
         Erased::new(old::Machine::default()),
         Erased::new(new::Machine::default()),
@@ -259,13 +259,13 @@ fn a_command_that_a_voter_would_not_understand_is_not_written() {
     for (command, says) in refused {
         assert_eq!(write(&new, &command).unwrap_err(), says);
     }
-    // The same where the voter has said nothing, and the log was written by such a one.
+    // The check also applies if the voter has announced no type and the old type wrote the log.
     let mut first = Erased::new(new::Machine::default());
     apply(&mut first, &write(&old, &old::Op::Clear).unwrap());
     first.writer().set_readers(vec![(PEER, None)]);
     assert!(write(&first, &new::Op::AddMany(vec![1])).is_err());
     assert!(write(&first, &add(1)).is_ok());
-    // It has been upgraded.
+    // The voter has been upgraded.
     meet(&new, &Erased::new(new::Machine::default()));
     assert!(write(&new, &new::Op::AddMany(vec![1])).is_ok());
 }
@@ -284,12 +284,12 @@ fn batches_have_the_label_once_the_schema_is_in_the_log() {
     assert_eq!(in_log, wire::encode(&command).unwrap());
     machine.expect(commands.label());
     assert_eq!(apply(&mut machine, in_log), Answer::Output(3));
-    // Nobody knows what that is.
+    // The label is unknown.
     machine.expect(commands.label() ^ 1);
     assert_eq!(apply(&mut machine, in_log), Answer::Unknown);
 }
 
-/// Types with equal schemas, which take different values.
+/// Declares types that have equal schemas but accept different values.
 macro_rules! rules {
     ($module:ident, $max:expr) => {
         mod $module {
@@ -397,12 +397,12 @@ fn values_are_for_voters_that_have_said_nothing_yet_too() {
         judged.is_ok()
     };
     let there = [Schema::of::<old::Op>()];
-    assert!(judge(&there), "nobody else votes");
+    assert!(judge(&there), "there is no other voter");
     writer.set_readers(vec![(PEER, None)]);
     assert!(judge(&[]) && !judge(&there));
     let other = Writer::of_values(TypeInfo::of::<new::Op>());
     set_voter(&writer, &other);
-    assert!(judge(&there), "it was upgraded");
+    assert!(judge(&there), "the voter was upgraded");
 }
 
 #[test]

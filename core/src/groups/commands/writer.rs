@@ -1,4 +1,4 @@
-//! Writes commands so that all voters read the same.
+//! Encodes commands so that they mean the same to all voters.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,17 +20,19 @@ use smalti_consensus::group::Decoders;
 use super::Label;
 use crate::groups::machine::StateMachine;
 
-/// Writes the commands of one group on this node.
+/// The command encoder of one group on this node.
 ///
-/// Members that are connected and will vote when one is missing count as voters here.
+/// Connected members that would replace a missing voter count as voters here.
 ///
-/// Where all voters have the type of this node, a command is written as it is. Where a voter has another one, from before an
-/// upgrade say, the command is tried first: it is written without the fields that the voter does not know, and read back here.
-/// What comes back as another command would mean another one to that voter, and is not sent. Where the voter's type has no more
-/// fields than this node's, the command is sent as that type has it.
+/// If all voters have this node's command type, a command is encoded directly. If a voter has
+/// another type, for example during a rolling upgrade, the command is checked first. It is encoded
+/// without the fields that the voter does not know, and then decoded locally. If the result is a
+/// different command, the voter would misinterpret it, so it is not sent. If the voter's type has
+/// no additional fields, the command is sent in the voter's schema.
 pub(in crate::groups) struct Writer {
     own: Option<Own>,
-    /// Nothing has to be considered: all voters have the own type, whose schema is in the log.
+    /// Whether checks can be skipped, because all voters have the local type and its schema is in
+    /// the log.
     is_plain: AtomicBool,
     state: Mutex<State>,
 }
@@ -38,16 +40,16 @@ pub(in crate::groups) struct Writer {
 struct Own {
     info: TypeInfo,
     label: Label,
-    /// Whether that is the type of commands or of values.
+    /// Whether the type describes commands or values.
     of: Of,
 }
 
-/// The part of a command that has the type.
+/// The part of a command that a type describes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Of {
-    /// The commands.
+    /// The whole command.
     Commands,
-    /// Values in the commands, which say themselves in which schema they are.
+    /// The values in a command that specifies their schema itself.
     Values,
 }
 
@@ -62,21 +64,23 @@ impl Own {
 struct State {
     /// The schemas in the log.
     in_log: BTreeSet<Label>,
-    /// The schema of the latest command, where that is not the own one.
+    /// The schema of the latest command, unless it is the local schema.
     latest: Option<Arc<Schema>>,
-    /// The other members that have to read what is written, with their schemas as far as they are known.
+    /// The other members that must decode the commands, with their schemas if known.
     readers: Decoders,
-    /// Those with other types. One that has not said what it has is taken for one that writes what is in the log: an upgraded node
-    /// that is the first of its kind must not begin by what nobody else knows.
+    /// The voters with a different type. A voter that has not announced its type is assumed to have
+    /// the latest schema in the log. This prevents the first upgraded node from sending commands
+    /// that no other member knows.
     others: Vec<Other>,
 }
 
-/// A voter with another type.
+/// A voter with a different type.
 struct Other {
     peer: PeerId,
-    /// Its schema, without the fields that this node's type does not have and that it fills itself.
+    /// The voter's schema, without the fields that the local type lacks and the voter fills with
+    /// defaults.
     shared: Schema,
-    /// Whether that is all of its schema.
+    /// Whether `shared` is the voter's complete schema.
     is_whole: bool,
 }
 
@@ -92,24 +96,24 @@ impl Other {
     }
 }
 
-/// A command was not written.
+/// The reason why a command was not written.
 #[derive(Debug)]
 pub(in crate::groups) enum Incompatible {
-    /// It has no encoding.
+    /// The command cannot be encoded.
     Unencodable(EncodeError),
-    /// This voter could not read all of it.
+    /// This voter cannot decode the command without losing data.
     For(PeerId, Box<Difference>),
 }
 
 impl Writer {
-    /// Writes the commands of `M`.
+    /// Creates an encoder for the commands of `M`.
     pub(in crate::groups) fn of<M: StateMachine>() -> Self {
         let own = (!M::COMMANDS_DESCRIBE_THEMSELVES)
             .then(|| Own::new(TypeInfo::of::<M::Command>(), Of::Commands));
         Self::new(own)
     }
 
-    /// Writes commands that describe themselves, and hold values of this type.
+    /// Creates an encoder for self-describing commands that contain values of this type.
     pub(in crate::groups) fn of_values(values: TypeInfo) -> Self {
         Self::new(Some(Own::new(values, Of::Values)))
     }
@@ -122,13 +126,13 @@ impl Writer {
         }
     }
 
-    /// The type of commands, where they do not describe themselves.
+    /// Returns the command type, unless commands describe themselves.
     #[inline]
     fn commands(&self) -> Option<&Own> {
         self.own.as_ref().filter(|own| own.of == Of::Commands)
     }
 
-    /// Their schema.
+    /// Returns the command schema, unless commands describe themselves.
     pub(super) fn schema(&self) -> Option<&'static Schema> {
         self.commands().map(|own| own.info.schema)
     }
@@ -147,12 +151,13 @@ impl Writer {
         self.state.lock().ignore_poison()
     }
 
-    /// Notes the schemas that are in the log, and the one that the latest command has, where that is not the own one.
+    /// Sets the schemas that are in the log, and the schema of the latest command unless it is the
+    /// local schema.
     pub(super) fn set_in_log(&self, labels: BTreeSet<Label>, latest: Option<Arc<Schema>>) {
         self.change(|state| (state.in_log, state.latest) = (labels, latest));
     }
 
-    /// Notes the other members that have to read what is written, with their schemas as far as they are known.
+    /// Sets the other members that must decode the commands, with their schemas if known.
     pub(crate) fn set_readers(&self, readers: Decoders) {
         self.change(|state| state.readers = readers);
     }
@@ -182,11 +187,13 @@ impl Writer {
         self.is_plain.store(is_plain, Ordering::Release);
     }
 
-    /// Looks whether all voters can read these values, which a command holds and which are written in `schema`. Those that have not said yet
-    /// what they read are taken for ones that read what is `present`: values by other schemas that are there already.
+    /// Checks that all voters can decode the `values` of a command, which are encoded in `schema`.
+    ///
+    /// A voter that has not announced its type is checked against `present`, the other schemas of
+    /// the existing values.
     ///
     /// # Errors
-    /// The first voter that cannot, and why.
+    /// Returns the first voter that cannot decode a value, with the schema difference.
     pub(in crate::groups) fn judge<'a>(
         &self,
         schema: &Schema,
@@ -210,7 +217,7 @@ impl Writer {
         for (peer, theirs) in all {
             let refused = |difference| Incompatible::For(peer, Box::new(difference));
             for value in values.clone() {
-                // Each member keeps the value as it was written, so that nothing of it is lost.
+                // Members store the value as it was written, so unknown fields are not lost.
                 recast(value, schema, theirs).map_err(|error| match error {
                     ReadError::Differs(difference) => refused(difference.reversed()),
                     error => refused(unlike(schema, "value", &error.to_string())),
@@ -220,22 +227,23 @@ impl Writer {
         Ok(())
     }
 
-    /// The label that a batch can have now.
+    /// Returns the label for a new batch.
     fn batch(&self) -> Label {
         let own = self.commands();
         let plain = own.filter(|_| self.is_plain.load(Ordering::Acquire));
         plain.map_or(Label::FOLLOWS, |own| own.label)
     }
 
-    /// Where the commands of a batch go.
+    /// Returns a builder for a new batch.
     pub(in crate::groups) fn builder(&self) -> CommandsBuilder {
         CommandsBuilder::with_label(self.batch().0)
     }
 
-    /// Adds a command to a batch as it is to be in the log, and gives its length there. One that is too long is not added.
+    /// Appends a command to a batch in its log encoding, and returns the encoded length. A command
+    /// that is too long is not appended.
     ///
     /// # Errors
-    /// [`Incompatible`]. Nothing is added.
+    /// Fails without effect if the command cannot be encoded, or if a voter cannot decode it.
     #[inline]
     pub(in crate::groups) fn write<C: Serialize + DeserializeOwned + 'static>(
         &self,
@@ -292,7 +300,7 @@ impl Writer {
     }
 }
 
-/// Another type has something else in the place of a value that this node writes.
+/// Returns a difference for a value that another type does not represent in the same way.
 fn unlike(own: &Schema, what: &str, there: &str) -> Difference {
     Difference {
         path: own.name().unwrap_or(what).to_owned(),
@@ -301,10 +309,10 @@ fn unlike(own: &Schema, what: &str, there: &str) -> Difference {
     }
 }
 
-/// The command as a type of the schema `theirs` has it.
+/// Re-encodes a command in the schema `theirs`.
 ///
 /// # Errors
-/// Where that means less than the command: read here again, it would be another one.
+/// Fails if the conversion loses information, so that the result decodes to a different command.
 fn suits<C: Serialize + DeserializeOwned + 'static>(
     encoded: &[u8],
     own: &Schema,
@@ -312,7 +320,7 @@ fn suits<C: Serialize + DeserializeOwned + 'static>(
 ) -> Result<Vec<u8>, Difference> {
     let other = || unlike(own, "command", "another command");
     let recast = recast(encoded, own, theirs).map_err(|error| match error {
-        // It tells of what goes there.
+        // Swap the sides, because the error is from the voter's point of view.
         ReadError::Differs(difference) => difference.reversed(),
         _ => other(),
     })?;

@@ -1,4 +1,4 @@
-//! Carries out the outputs of the creation state machine.
+//! Executes the outputs of the creation state machine.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -9,7 +9,8 @@ use crate::network::config::{Config, Secret};
 use crate::network::name::Naming;
 
 impl NetworkBuilder {
-    /// Sets the values of all settings that no other setter changes.
+    /// Applies a configuration, which provides the values of all settings that no other setter
+    /// changes.
     ///
     /// Other setters and environment variables take precedence, regardless of the order of the
     /// calls. Bootstrap peers, tags and accepted secrets from all sources are combined. A second

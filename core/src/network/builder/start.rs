@@ -26,7 +26,7 @@ use crate::{admin, discovery, functions, groups, relays, streams, tickets};
 /// The node's key and, if the node has a data directory, its storage.
 struct LocalState {
     secret_key: SecretKey,
-    /// No earlier run of the node has used this key.
+    /// Whether no earlier run of the node has used this key.
     is_key_new: bool,
     store: Option<Store>,
     disk: Option<Arc<dyn Disk>>,

@@ -19,18 +19,19 @@ const SCAN_LEN: usize = 1 << 20;
 /// The minimum number of bytes that are read at a time while searching for an intact record.
 const SEARCH_LEN: usize = 64 << 10;
 
-/// A history that is being written to.
+/// The files of a durable history that is open for writing.
 pub(super) struct Files {
     disk: Arc<dyn Disk>,
     name: String,
     pub(super) index: Index,
-    /// The last file.
+    /// The newest file.
     last: Option<Arc<dyn DiskFile>>,
-    /// The numbers of files that cannot be read. They go with those that are older.
+    /// The numbers of unreadable files, which are removed together with the older files.
     lost: Vec<u64>,
     /// The number of the next file.
     next_number: u64,
-    /// Nothing more is written to the last file: what it holds after a failure is unknown.
+    /// Whether the newest file must not be appended to, because its contents are unknown after a
+    /// failure.
     is_suspect: bool,
 }
 
@@ -126,7 +127,7 @@ impl Files {
         Ok(len)
     }
 
-    /// Begins a new life of the producer.
+    /// Starts a new run of the producer.
     pub(super) fn begin(
         &mut self,
         instance: ProducerInstance,
@@ -144,7 +145,8 @@ impl Files {
         Ok(())
     }
 
-    /// Appends segments, each in one or several pieces, of the present life, up to the message `end` of it. They are durable when this returns.
+    /// Appends and syncs segments of the current run that end before sequence number `end`. Each
+    /// segment consists of one or more chunks.
     pub(super) fn append(
         &mut self,
         segments: &[Vec<Bytes>],
@@ -152,7 +154,7 @@ impl Files {
         limits: &History,
         now: WallTime,
     ) -> io::Result<()> {
-        // Before anything is written, since the disk may be full.
+        // Remove expired files first, because the disk may be full.
         self.drop_old(limits, now);
         if self.is_full(now, limits) {
             self.begin_file(now)?;
@@ -203,10 +205,10 @@ impl Files {
         }
     }
 
-    /// Begins a file.
+    /// Creates a new file and writes its run table.
     fn begin_file(&mut self, now: WallTime) -> io::Result<()> {
         let number = self.next_number;
-        // Also where this fails, the file may be there.
+        // The file may exist even if creating it fails, so its number is not reused.
         self.next_number += 1;
         let name = file_name(&self.name, number);
         let file = self.disk.create(&name)?;
@@ -214,10 +216,10 @@ impl Files {
         let before = self.last.replace(file);
         self.is_suspect = false;
         if let Err(error) = self.write(&table) {
-            // Without its beginning it is no file of the history.
+            // A file without a run table is not part of the history.
             self.index.abort_file();
             self.last = before;
-            // Where this fails as well, it is passed over at the next start.
+            // If the removal also fails, recovery skips the file.
             let _ = self.disk.remove(&name);
             return Err(error);
         }
@@ -225,12 +227,12 @@ impl Files {
         Ok(())
     }
 
-    /// Removes the oldest files while the others reach as far back as messages are to be kept.
+    /// Removes the oldest files while they exceed the retention limits.
     fn drop_old(&mut self, limits: &History, now: WallTime) {
         while let Some(expired) = self.index.expired_file(limits, now) {
             match self.disk.remove(&file_name(&self.name, expired)) {
                 Ok(()) => {}
-                // Somebody has made room by hand.
+                // An operator has removed the file.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => {
                     tracing::warn!(
@@ -244,7 +246,7 @@ impl Files {
             let oldest = self.index.remove_oldest_file().unwrap_or(0);
             let (disk, name) = (&self.disk, &self.name);
             self.lost.retain(|&number| {
-                // Where it cannot be removed it stays until the next start.
+                // If the removal fails, the file stays in the list.
                 number >= oldest || disk.remove(&file_name(name, number)).is_err()
             });
         }
@@ -269,7 +271,7 @@ fn number_of(file: &str, history: &str) -> Option<u64> {
     (name == history).then(|| number.parse().ok()).flatten()
 }
 
-/// A part of a file that was read at once.
+/// A read buffer that holds a contiguous part of a file.
 #[derive(Default)]
 pub(super) struct Chunk {
     begin: u64,

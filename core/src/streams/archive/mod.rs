@@ -1,7 +1,8 @@
-//! The history of a producer on disk.
+//! The durable history of a producer.
 //!
-//! Segments go to disk beside the live path, in batches: a producer waits for it only when 64 MiB of messages are not durable yet.
-//! What is durable leaves the memory, and is read back for those who come late.
+//! A background task writes segments to disk in batches, independently of live delivery. The
+//! producer applies backpressure only when 64 MiB of messages are not durable yet. Durable messages
+//! are evicted from memory, and are read from disk for late consumers.
 
 mod files;
 mod reading;
@@ -31,18 +32,19 @@ use crate::runtime::{Clock, Disk, Runtime, run_blocking};
 use crate::task::log_limit::LogLimit;
 use crate::watch;
 
-/// How long a message may be in memory alone, but for the time that the disk takes.
+/// The maximum time for which a message is buffered before its write starts.
 const SYNC_INTERVAL: Duration = Duration::from_millis(100);
-/// What is written at a time, in bytes, about.
+/// The approximate maximum size of a write in bytes.
 const WRITE_LEN: usize = 8 << 20;
-/// How long to wait after a disk has failed.
+/// The delay before retrying after a disk error.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How often a disk that fails is asked for the same, a second apart.
+/// The maximum number of attempts for a read, which are one second apart.
 const READS_MAX: u32 = 10;
-/// How long a producer that has ended waits for a disk that fails.
+/// The time for which a closed producer retries failed writes.
 const FAREWELL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The node's data directory, until the node lets go of it: while it is held the directory is open.
+/// A shared reference to the node's data directory, which keeps the directory open until the node
+/// closes it.
 #[derive(Clone, Default)]
 pub(super) struct DataDir(Arc<Mutex<Option<Arc<dyn Disk>>>>);
 
@@ -60,7 +62,7 @@ impl DataDir {
     }
 }
 
-/// The history of a producer on disk.
+/// The durable history of a producer.
 pub(super) struct Archive {
     runtime: Arc<dyn Runtime>,
     read_errors: Mutex<LogLimit>,
@@ -68,29 +70,30 @@ pub(super) struct Archive {
     name: String,
     limits: History,
     state: watch::Sender<State>,
-    /// So many messages of this life are to be durable without a pause. Somebody waits for that.
+    /// The number of messages of this run that a caller is waiting for. They are synced without a
+    /// batching delay.
     wanted: AtomicU64,
-    /// Told when that changes.
+    /// Notified when `wanted` changes.
     hurry: Notify,
 }
 
 #[derive(Clone, Default)]
 struct State {
-    /// What can be read, once the files are open.
+    /// The index of the readable messages, once the files are open.
     index: Option<Arc<Index>>,
-    /// Nothing more will be written.
+    /// Whether the writer task has ended.
     has_ended: bool,
 }
 
 impl State {
-    /// How many messages of the present life are durable.
+    /// Returns the number of durable messages of the current run.
     fn synced(&self) -> u64 {
         let index = self.index.as_ref();
         index.map_or(0, |index| index.end() - index.base())
     }
 }
 
-/// What the files are written with.
+/// The parameters of the task that writes the files.
 pub(super) struct Writing {
     pub(super) fanout: Arc<Fanout>,
     /// Cancelled when the producer starts to drain.
@@ -122,7 +125,7 @@ impl Archive {
         }
     }
 
-    /// What can be read; `None` where the files are not open yet.
+    /// Returns the index of the readable messages, or `None` if the files are not open yet.
     pub(super) fn index(&self) -> Option<Arc<Index>> {
         self.state.borrow().index.clone()
     }
@@ -131,7 +134,7 @@ impl Archive {
         &self.limits
     }
 
-    /// Completes when the files are open, or never will be.
+    /// Waits until the files are open or the writer task has ended.
     pub(super) async fn opened(&self) {
         let mut state = self.state.subscribe();
         // The sender lives in `self`, so waiting cannot fail.
@@ -140,7 +143,8 @@ impl Archive {
             .await;
     }
 
-    /// Completes when the first `messages` messages of this life are durable; `false` where the producer has ended before.
+    /// Waits until the first `messages` messages of this run are durable. Returns `false` if the
+    /// writer task ends first.
     pub(super) async fn synced(&self, messages: u64) -> bool {
         self.wanted.fetch_max(messages, Ordering::Relaxed);
         self.hurry.notify_one();
@@ -149,14 +153,15 @@ impl Archive {
         done.await.is_ok_and(|state| state.synced() >= messages)
     }
 
-    /// Gives the messages from `offset` on, as [`Reader::read`]. Where the disk fails for long, they are passed over.
+    /// Reads messages starting at `offset`, like [`Reader::read`]. If the disk error persists, the
+    /// rest of the file is skipped.
     pub(super) async fn read(&self, reader: &mut Reader, offset: u64, limit: usize) -> Found {
         for _ in 0..READS_MAX {
             let (Some(index), Some(disk)) = (self.index(), self.disk.get()) else {
                 break;
             };
             let (mut taken, name) = (std::mem::take(reader), self.name.clone());
-            // The node may let go of its directory while this reads.
+            // The read must not prevent the node from closing its data directory.
             let disk = Arc::downgrade(&disk);
             let reading = run_blocking(&*self.runtime, "read a history", move || {
                 let open = |file: &str| {
@@ -188,7 +193,8 @@ impl Archive {
         Found::Nothing((self.index()).map_or(offset + 1, |index| index.skip_file(offset)))
     }
 
-    /// Writes what the producer sends until it has ended and all is durable. Whatever fails is tried again: until then messages wait in memory.
+    /// Writes messages until the producer has ended and all of them are durable. Failed writes are
+    /// retried, and their messages stay in memory.
     pub(super) async fn write(self: Arc<Self>, writing: Writing) {
         // Producers write in the order of their creation, whichever task is polled first.
         if let Some(predecessor) = &writing.predecessor {
@@ -234,12 +240,13 @@ impl Archive {
         self.state.send_modify(|state| state.has_ended = true);
     }
 
-    /// Waits for more messages, unless there are many or somebody waits for those that are there.
+    /// Waits for a batch to accumulate, unless it is already large or a caller is waiting for a
+    /// sync.
     async fn gather(&self, begun: Instant, writing: &Writing) {
         let is_wanted = || self.wanted.load(Ordering::Relaxed) > self.state.borrow().synced();
         let delay = self.runtime.variation().write_delay.unwrap_or_default();
         let due = (begun + SYNC_INTERVAL).max(self.runtime.now() + delay);
-        let pause = self.runtime.sleep_until(due, "batch of a history");
+        let pause = self.runtime.sleep_until(due, "history batch delay");
         let mut pause = pin!(pause);
         while !is_wanted() && writing.fanout.waiting(Follower::Disk) < WRITE_LEN as u64 {
             crate::select! {
@@ -255,7 +262,7 @@ impl Archive {
         self.state.send_modify(|state| state.index = Some(index));
     }
 
-    /// Opens the files, and begins a life unless that was done before.
+    /// Opens the files and starts a run, unless an earlier attempt has already started it.
     async fn open(&self, writing: &Writing) -> (Option<Files>, io::Result<()>) {
         let Some(disk) = self.disk.get() else {
             return (None, Err(io::Error::other("the node has shut down")));
@@ -278,7 +285,8 @@ impl Archive {
         }
     }
 
-    /// Writes a batch. What could not be written stays in memory. Gives no files where they have to be opened anew.
+    /// Writes a batch, which stays in memory if the write fails. Returns `None` instead of the
+    /// files if they must be reopened.
     async fn store(&self, mut files: Files, fanout: &Fanout) -> (Option<Files>, io::Result<()>) {
         let batch = fanout.take_behind(Follower::Disk, WRITE_LEN);
         let (segments, end) = batch.unwrap_or_default();
@@ -291,7 +299,7 @@ impl Archive {
             return (None, Err(unfinished()));
         };
         if written.is_ok() {
-            // In this order: what has left the memory can be read.
+            // Publish the index first, so that evicted messages are always readable from disk.
             self.publish(&files);
             fanout.followed(Follower::Disk, end);
         }
@@ -300,10 +308,10 @@ impl Archive {
 
     async fn pause(&self) {
         let at = self.runtime.now() + RETRY_INTERVAL;
-        self.runtime.sleep_until(at, "retry of a history").await;
+        self.runtime.sleep_until(at, "history retry delay").await;
     }
 }
 
 fn unfinished() -> io::Error {
-    io::Error::other("the work on its files did not come to its end")
+    io::Error::other("the file operation did not complete")
 }

@@ -16,7 +16,7 @@ use super::files::Files;
 use super::*;
 use crate::runtime::DiskFile;
 
-/// A disk in memory that loses what was not synced.
+/// An in-memory disk that loses unsynced data in a crash.
 #[derive(Clone, Debug, Default)]
 struct Memory(Arc<Mutex<BTreeMap<String, Stored>>>, Arc<AtomicBool>);
 
@@ -39,7 +39,8 @@ impl Memory {
         then(files.get_mut(name).ok_or(io::ErrorKind::NotFound)?)
     }
 
-    /// Of what was not synced a part is there, and its last byte is not what was written.
+    /// Simulates a torn write, which retains a prefix of the unsynced bytes and corrupts the last
+    /// of them.
     fn crash(&self, part: usize) {
         for file in self.0.lock().unwrap().values_mut() {
             let kept = file.synced.len() + part % (file.bytes.len() - file.synced.len() + 1);
@@ -52,7 +53,7 @@ impl Memory {
         }
     }
 
-    /// The next sync fails.
+    /// Makes the next sync fail.
     fn fail(&self) {
         self.1.store(true, Ordering::Relaxed);
     }
@@ -67,7 +68,7 @@ impl Disk for Memory {
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let mut files = self.0.lock().unwrap();
         let previous = files.insert(name.to_owned(), Stored::default());
-        assert!(previous.is_none(), "{name} is there");
+        assert!(previous.is_none(), "{name} already exists");
         Ok(Arc::new(Opened(self.clone(), name.to_owned())))
     }
 
@@ -140,7 +141,7 @@ const fn life(n: u8) -> ProducerInstance {
     ProducerInstance::from_bytes([n; 32])
 }
 
-/// A segment of messages that say which they are.
+/// Returns a segment whose messages contain their run and sequence number.
 fn segment(life: u8, first: u64, count: u64) -> Vec<Bytes> {
     padded_segment(life, first, count, 2_000)
 }
@@ -158,14 +159,14 @@ fn padded_segment(life: u8, first: u64, count: u64, padding: usize) -> Vec<Bytes
     }
     writer.seal(&mut out);
     let frame = out.freeze();
-    // In two pieces, as where the last message is not copied.
+    // Use two chunks, like a segment whose last message is not copied.
     vec![
         frame.slice(..frame.len() - 9),
         frame.slice(frame.len() - 9..),
     ]
 }
 
-/// The offsets of all messages from `offset` on, with the life and the number that each says of itself.
+/// Returns the offset, run and sequence number of each message from `offset` on.
 fn read(disk: &Memory, index: &Index, offset: u64, limit: usize) -> Vec<(u64, u8, u8)> {
     let (mut reader, mut offset, mut messages) = (Reader::default(), offset, Vec::new());
     while offset < index.end() {
@@ -196,13 +197,14 @@ fn read(disk: &Memory, index: &Index, offset: u64, limit: usize) -> Vec<(u64, u8
 #[derive(Clone, Debug)]
 enum Step {
     Append(u64),
-    /// A write fails, and a part of it may be there.
+    /// A write that fails, but may be partly on disk.
     Fail(u64),
     Crash(usize),
 }
 
 proptest! {
-    /// What was durable is read back in order and once, from wherever one begins, as far as the limits reach; and no place ever means two messages.
+    /// Durable messages within the limits are read back in order and exactly once, from any offset.
+    /// No position refers to two messages.
     #[test]
     fn what_was_durable_is_read_back_after_crashes_and_failures(
         steps in prop::collection::vec(
@@ -247,7 +249,7 @@ proptest! {
                     number += 1;
                     next = 0;
                     files = open(number);
-                    // Messages whose writing has failed may be there.
+                    // Messages whose write failed may have been recovered.
                     let index = &files.index;
                     kept = read(&disk, index, index.first(), limit);
                 }
@@ -292,7 +294,7 @@ fn a_damaged_record_takes_no_other_with_it() {
         Ok(())
     })
     .unwrap();
-    // Whether it is opened anew or not.
+    // The result is the same before and after reopening.
     assert_eq!(read(&disk, &files.index, 0, 1_000), [(0, 0, 0), (2, 0, 2)]);
     drop(files);
     let files = open(1);
@@ -418,14 +420,14 @@ fn messages_of_the_past_go_with_their_files() {
         "{}",
         files.index.first()
     );
-    // After a pause nothing is left that is young enough, although the files are there.
+    // After an idle period, all messages have expired although their files still exist.
     let begins = |seconds| {
         let index = &files.index;
         index.beginning(&Beginning::Oldest, &limits, index.end(), at(seconds))
     };
     assert_eq!(begins(200), files.index.first());
     assert_eq!(begins(1_000), 200);
-    // Another history has files of its own.
+    // Another history has separate files.
     let other = Files::open(Arc::new(disk), "test-2").unwrap();
     assert_eq!(other.index.end(), 0);
 }

@@ -1,4 +1,4 @@
-//! What late, slow and returning consumers get of a producer that keeps what it has sent.
+//! Tests of history replay for late, slow and reconnecting consumers.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -43,14 +43,14 @@ fn replay(criteria: Option<Criteria>) -> Replay {
     )
 }
 
-/// One consumer, as its node sees what it is sent.
+/// A simulated consumer that decodes the frames sent to it.
 struct Consumer {
     id: SubscriptionId,
     criteria: Option<Criteria>,
     replay: Replay,
     progress: Progress,
     received: Vec<u64>,
-    /// What it was told to be missing.
+    /// The ranges of messages that were reported as missing.
     missing: Vec<Range<u64>>,
     is_live: bool,
 }
@@ -71,7 +71,7 @@ impl Consumer {
     fn begin(&mut self, fanout: &Fanout, beginning: &Beginning, now: WallTime) -> u64 {
         let criteria = self.criteria.as_ref();
         let first = fanout.subscribe_from(self.id, criteria, beginning, now);
-        let first = first.expect("a history is kept");
+        let first = first.expect("the producer has a history");
         self.replay = replay(self.criteria.clone());
         self.is_live = false;
         first
@@ -83,7 +83,7 @@ impl Consumer {
         }
     }
 
-    /// Takes one batch; `false` where there is none now.
+    /// Takes one batch, and returns `false` if none is available.
     fn take(&mut self, fanout: &Fanout, limit: usize) -> bool {
         let cx = Context::from_waker(Waker::noop());
         let mut frames = Vec::new();
@@ -106,7 +106,7 @@ impl Consumer {
             let due = self.progress.next();
             if let Some((first, marker)) = parse_marker(&frame).unwrap() {
                 let Marker::Until { end, is_live } = marker else {
-                    panic!("there is one life");
+                    panic!("the producer has only one run");
                 };
                 let missing = self.progress.pass_over(first, end).unwrap();
                 self.miss(due, missing);
@@ -141,18 +141,18 @@ fn push(fanout: &Fanout, message: &'static str, at: WallTime) {
 #[derive(Clone, Debug)]
 enum Step {
     Push(usize),
-    /// The consumer of this number takes a batch of so many bytes.
+    /// The consumer with this index takes a batch of up to this many bytes.
     Take(usize, usize),
-    /// The link of a consumer is lost, or it comes back.
+    /// The consumer disconnects or reconnects.
     Turn(usize),
-    /// It has held up the others.
+    /// The consumer lags and is switched to the history.
     GoBack(usize),
     Wait(u64),
 }
 
 proptest! {
-    /// A consumer may begin, come back or fall behind at any time: its messages come in order, none twice, and what is missing is counted, and was beyond
-    /// what the producer keeps.
+    /// A consumer may subscribe, reconnect or lag at any time. Its messages arrive in order and
+    /// without duplicates, and only evicted messages are reported as missing.
     #[test]
     fn nothing_comes_twice_or_is_missing_that_was_kept(
         begins in prop::collection::vec((0..4u64, 0..40u64), 3),
@@ -226,7 +226,7 @@ proptest! {
                 Step::Wait(millis) => now = now + Duration::from_millis(millis),
             }
             for consumer in &mut consumers {
-                // Missing is only what is not kept any more.
+                // Only evicted messages may be missing.
                 for missing in consumer.missing.iter().filter(|missing| !missing.is_empty()) {
                     prop_assert!(missing.end + KEPT <= sent, "{:?} of {}", missing, sent);
                 }
@@ -248,7 +248,7 @@ proptest! {
                 prop_assert_eq!(consumer.progress.next(), sent);
             }
         }
-        // Nobody is behind, so that nothing waits in the queue.
+        // All consumers have caught up, so the queue is empty.
         prop_assert_eq!(fanout.lock().all.messages(), 0);
     }
 }

@@ -1,15 +1,18 @@
-//! The queue of a producer: each message is encoded once, into a segment that all subscriptions share.
+//! The fan-out queue of a producer, which encodes each message once for all subscriptions.
 //!
-//! Messages go to the end of an open segment. It is sealed, which makes it one `Bytes` that nobody writes to any
-//! more, when it is full, or when a writer has nothing else to send: an idle producer's message leaves at
-//! once, and a busy one's leave by the segment. A sealed segment stays until every subscription has taken
-//! it. The lock is taken once for each message by who sends and once for each batch by each writer.
+//! Messages are appended to an open segment. The segment is sealed into an immutable `Bytes` when
+//! it is full or when a writer has nothing else to send. An idle producer therefore sends each
+//! message immediately, and a busy producer sends whole segments. A sealed segment is released
+//! after every subscription has taken it. Senders lock the queue once per message, and writers once
+//! per batch.
 //!
-//! Subscriptions with criteria have send queues of their own, one for all that have the same. A message is encoded once all the
-//! same, and its bytes go into each send queue whose criteria choose it. What none chooses is not even encoded.
+//! Subscriptions with equal criteria share a separate send queue. A message is still encoded only
+//! once, and is copied into each send queue whose criteria match. A message that no send queue
+//! needs is not encoded.
 //!
-//! Where the producer keeps what it has sent, who begins in the past reads from there, with no place in the queue. When nothing
-//! is left for it, it gets its place at the end of the queue under the same lock: so there is no gap, and nothing comes twice.
+//! A subscription that starts in the past reads from the history and has no cursor in a send
+//! queue. It joins the live queue under the same lock as its last read from the history, so that no
+//! message is skipped or duplicated.
 
 mod past;
 mod send_queue;
@@ -40,34 +43,35 @@ use self::send_queue::{Cursor, Incompatible, SendQueue};
 use self::undelivered::Undelivered;
 use super::capacity::{BYTES_MAX, Capacity, FEW};
 
-/// What a writer takes at a time, in bytes: it stops at the segment that reaches this.
+/// The batch size of a writer in bytes. A batch ends with the segment that reaches this size.
 pub(super) const BATCH_LEN: usize = 256 * 1_024;
-/// Encodings of this many bytes are not copied where they are at hand: a write of its own for each shorter one would
-/// cost more than the copy.
+/// The size in bytes from which pre-encoded messages are sent without a copy. For smaller messages,
+/// a separate write would cost more than the copy.
 const APART_LEN_MIN: usize = 16 * 1_024;
-/// The most room that is kept for encodings that are copied.
+/// The maximum capacity in bytes of the scratch buffer that is reused between messages.
 const SCRATCH_LEN_MAX: usize = 1_024 * 1_024;
 
-/// What a writer gets.
+/// The result of a writer's request for the next batch.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Taken {
-    /// It was given segments that hold so many messages.
+    /// Live segments that contain this many messages.
     Segments(u64),
-    /// It was given segments that were kept, or nothing where nothing is left. They hold all messages of the stream, whatever its criteria.
+    /// Segments from the in-memory history, if any remain. Criteria have not been applied to them.
     Kept {
-        /// The message that was due. Those up to the first that it was given are not kept any more.
+        /// The requested sequence number. Any messages between it and the first segment have been
+        /// evicted.
         from: u64,
         messages: u64,
-        /// The message that comes next, where that will be a new one: it has its place in the queue now.
+        /// The next sequence number, if the subscription has caught up and joined the live queue.
         live: Option<u64>,
     },
-    /// The message that is due is on disk, at this offset.
+    /// The next message must be read from disk at this offset.
     Stored(u64),
-    /// It has had all that there will ever be.
+    /// The subscription has received its last message.
     End,
 }
 
-/// Whether a message can be sent.
+/// Whether the queue can accept a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Room {
     Free,
@@ -79,28 +83,29 @@ pub(super) enum Room {
 pub(super) struct Fanout {
     state: Mutex<State>,
     capacity: Capacity,
-    /// Told when the queue becomes full, once until [`Fanout::examine`] finds that it is not.
+    /// Notified when the queue becomes full, and not again until [`Fanout::examine`] finds free
+    /// capacity.
     pub(super) full: Notify,
 }
 
 struct State {
-    /// Of those who want all.
+    /// The send queue of the subscriptions without criteria.
     all: SendQueue,
-    /// Of those who have criteria.
+    /// The send queue for each distinct criteria.
     selected: BTreeMap<Arc<Criteria>, SendQueue>,
     segment_len: usize,
     /// The sequence number of the next message.
     next: u64,
     cursors: BTreeMap<SubscriptionId, Cursor>,
-    /// Subscriptions that are sent what was kept, and have no place in the queue.
+    /// The subscriptions that are reading from the history instead of a send queue.
     readers: BTreeMap<SubscriptionId, Reader>,
-    /// Where a message is encoded that is copied.
+    /// The buffer for encoding a message before it is copied into the send queues.
     scratch: BytesMut,
-    /// The senders that wait for room, by handle.
+    /// The wakers of blocked senders, by handle id.
     senders: BTreeMap<u64, Waker>,
     undelivered: Option<Undelivered>,
     online: bool,
-    /// Somebody who is there, where nobody can read.
+    /// An incompatible consumer, if there is one and no consumer is subscribed.
     unsuitable: Option<Incompatible>,
     closed: bool,
     full_told: bool,
@@ -113,7 +118,7 @@ struct Reader {
 }
 
 impl Fanout {
-    /// A queue in segments of about `segment_len` bytes.
+    /// Creates a queue with segments of about `segment_len` bytes.
     pub(super) fn new(
         capacity: impl Into<Capacity>,
         segment_len: usize,
@@ -140,19 +145,19 @@ impl Fanout {
         }
     }
 
-    /// The sequence number of the next message.
+    /// Returns the sequence number of the next message.
     pub(super) fn next(&self) -> u64 {
         self.lock().next
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // What a message's encoding left behind when it panicked is cut off before the next is written, or the segment
-        // sealed. Every other change is whole.
+        // Poisoning is harmless. Bytes left by a panicking encoder are truncated before the next
+        // write or seal, and no other update can be interrupted.
         self.state.lock().ignore_poison()
     }
 
-    /// Encodes `message` into the queue. `force` takes it although the queue is full, for a `Sink` that has
-    /// found room before.
+    /// Encodes `message` into the queue. With `force`, the message is accepted even if the queue is
+    /// full or offline, because a `Sink` has already reported readiness.
     pub(super) fn push<D: Datum>(
         &self,
         message: &D,
@@ -176,10 +181,11 @@ impl Fanout {
         Ok(())
     }
 
-    /// Encodes all of `messages` into the queue, in order, as there is room for them; `sender` names the handle that waits. Of those that it has
-    /// encoded none is left.
+    /// Encodes `messages` into the queue in order, and waits whenever the queue is full. `sender`
+    /// is the id of the handle.
     ///
-    /// The one that has no encoding is the last that it takes.
+    /// Encoded messages are removed from the iterator. A message that fails to encode is also
+    /// removed, and ends the call.
     pub(super) fn poll_push_many<D: Datum>(
         &self,
         cx: &Context<'_>,
@@ -218,12 +224,12 @@ impl Fanout {
             return pushed;
         }
         ready!(self.poll_room(cx, sender))?;
-        // There is room again.
+        // Capacity has become available in the meantime.
         cx.waker().wake_by_ref();
         Poll::Pending
     }
 
-    /// Says when a message can be sent; `sender` names the handle that waits.
+    /// Polls until a message can be sent. `sender` is the id of the handle.
     pub(super) fn poll_room(&self, cx: &Context<'_>, sender: u64) -> Poll<Result<(), PushError>> {
         let mut state = self.lock();
         match state.room(self.capacity) {
@@ -243,7 +249,7 @@ impl Fanout {
         Poll::Pending
     }
 
-    /// Completes when all that was sent has been taken by the writers.
+    /// Polls until the writers have taken all queued messages.
     pub(super) fn poll_empty(&self, cx: &Context<'_>, sender: u64) -> Poll<()> {
         let mut state = self.lock();
         if state.is_empty() || state.closed && state.cursors.is_empty() {
@@ -254,7 +260,7 @@ impl Fanout {
         Poll::Pending
     }
 
-    /// Forgets the waker of a handle.
+    /// Removes the waker of a handle.
     pub(super) fn forget_sender(&self, sender: u64) {
         self.lock().senders.remove(&sender);
     }
@@ -265,13 +271,12 @@ impl Fanout {
         }
     }
 
-    /// Adds a subscription; gives the sequence number of the first message that it will get, or that its criteria pass
-    /// over.
+    /// Adds a subscription, and returns the first sequence number that it receives or filters out.
     pub(super) fn subscribe(&self, id: SubscriptionId, criteria: Option<Criteria>) -> u64 {
         self.lock().subscribe(id, criteria.map(Arc::new))
     }
 
-    /// Lets a subscription end once it has taken what is queued for it now.
+    /// Ends a subscription after the messages that are currently queued for it.
     pub(super) fn finish(&self, id: SubscriptionId) {
         let mut state = self.lock();
         let end = state.next + state.all.kept.as_ref().map_or(0, Buffer::base);
@@ -289,7 +294,7 @@ impl Fanout {
         }
     }
 
-    /// Removes a subscription. What it has not taken it will not get.
+    /// Removes a subscription and discards its queued messages.
     pub(super) fn unsubscribe(&self, id: SubscriptionId) {
         let mut state = self.lock();
         state.readers.remove(&id);
@@ -309,8 +314,10 @@ impl Fanout {
         wakers.into_values().chain(writer).for_each(Waker::wake);
     }
 
-    /// Gives what is queued for subscription `id`, a batch of about `limit` bytes at a time. Pending for ever once it
-    /// is removed: that is no end, and the caller that removes it tells its writer otherwise.
+    /// Takes a batch of about `limit` bytes for the subscription `id`.
+    ///
+    /// Returns `Pending` forever after the subscription has been removed, because a removal is not
+    /// a clean end. The caller that removes it must notify the writer.
     pub(super) fn poll_take(
         &self,
         cx: &Context<'_>,
@@ -342,7 +349,7 @@ impl Fanout {
         Poll::Pending
     }
 
-    /// The encoding of a message that nobody will take; `None` where there will be none any more.
+    /// Polls for the next encoded undelivered message. Returns `None` if no more can follow.
     pub(super) fn poll_undelivered(&self, cx: &Context<'_>) -> Poll<Option<Bytes>> {
         let mut state = self.lock();
         let is_over = state.closed && state.cursors.is_empty();
@@ -358,7 +365,7 @@ impl Fanout {
         taken
     }
 
-    /// Keeps no more of what nobody will take.
+    /// Stops collecting undelivered messages.
     pub(super) fn forget_undelivered(&self) {
         let mut state = self.lock();
         state.undelivered = None;
@@ -367,14 +374,15 @@ impl Fanout {
         wakers.into_values().for_each(Waker::wake);
     }
 
-    /// Whether the queue is full, and the subscriptions that its oldest message waits for.
+    /// Returns whether the queue is full, and the subscriptions that have not taken its oldest
+    /// message.
     pub(super) fn examine(&self) -> (bool, Vec<SubscriptionId>) {
         let mut state = self.lock();
         if state.room(self.capacity) != Room::Full {
             state.full_told = false;
             return (false, Vec::new());
         }
-        // Where it is bytes that fill it, any send queue may hold them.
+        // If the byte limit is reached, any send queue may be responsible.
         let bytes = state.bytes();
         let by_bytes = bytes >= BYTES_MAX;
         let waiting = state.cursors.iter().filter(|(_, cursor)| {
@@ -387,13 +395,13 @@ impl Fanout {
         (true, waiting.map(|(&id, _)| id).collect())
     }
 
-    /// The subscriptions that have a place in the queue.
+    /// Returns the subscriptions that are reading from the live queue.
     pub(super) fn queued(&self) -> Vec<SubscriptionId> {
         self.lock().cursors.keys().copied().collect()
     }
 
-    /// Sets whether messages are taken in although there may be nobody to send them to; and who is there, where nobody is who
-    /// can read them.
+    /// Sets whether the queue accepts messages, and the incompatible consumer to report while it
+    /// does not.
     pub(super) fn set_online(&self, online: bool, unsuitable: Option<Incompatible>) {
         let mut state = self.lock();
         if state.online == online && state.unsuitable == unsuitable {
@@ -405,7 +413,7 @@ impl Fanout {
         wakers.into_values().for_each(Waker::wake);
     }
 
-    /// Takes in nothing more. What is queued can still be taken.
+    /// Stops accepting messages. Writers can still take the queued ones.
     pub(super) fn close(&self) {
         let mut state = self.lock();
         state.closed = true;
@@ -420,7 +428,7 @@ impl Fanout {
 }
 
 impl State {
-    /// Why it is of no use to wait until somebody is there.
+    /// Returns the error for a sender that should fail instead of waiting for a consumer.
     fn offline(&self) -> Option<PushError> {
         self.unsuitable.clone().map(PushError::Unreadable)
     }
@@ -437,19 +445,22 @@ impl State {
         }
     }
 
-    /// How many messages have room though nobody looks at each, where there is room for one and all of them are short.
+    /// Returns how many small messages fit without another capacity check, given that one message
+    /// fits.
     fn fit_surely(&self, capacity: Capacity) -> u64 {
         let is_far = self.has_one_send_queue()
             && capacity.has_room_for_few(self.all.messages(), self.bytes());
         if is_far { FEW } else { 1 }
     }
 
-    /// Whether all who consume want all, as they mostly do: a message then costs no look at other send queues.
+    /// Returns whether only the unfiltered send queue is in use, which is the common case and the
+    /// fast path.
     fn has_one_send_queue(&self) -> bool {
         self.selected.is_empty() && self.undelivered.is_none()
     }
 
-    /// The most messages that wait in one send queue, or for who takes those that are not delivered.
+    /// Returns the number of messages in the longest send queue, or in the undelivered queue if
+    /// that is longer.
     fn longest_send_queue(&self) -> u64 {
         if self.has_one_send_queue() {
             return self.all.messages();
@@ -497,7 +508,7 @@ impl State {
         next
     }
 
-    /// Forgets a subscription that has left its send queue.
+    /// Removes the cursor of a subscription that has left its send queue.
     fn forget(&mut self, id: SubscriptionId) {
         if let Some(Cursor {
             criteria: Some(criteria),
@@ -512,7 +523,7 @@ impl State {
         }
     }
 
-    /// A subscription and its send queue.
+    /// Returns the send queue and the cursor of a subscription.
     fn parts(
         &mut self,
         id: SubscriptionId,
@@ -525,7 +536,8 @@ impl State {
         Some((send_queue, cursor, &mut self.undelivered))
     }
 
-    /// Puts a message into each send queue that wants it. Sent to nobody, it is missed by whoever comes later.
+    /// Appends a message to each send queue that needs it. The message consumes a sequence number
+    /// even if there is no such queue.
     fn send<D: Datum>(
         &mut self,
         message: &D,
@@ -571,7 +583,7 @@ impl State {
             return wanting
                 .try_for_each(|queue| queue.append_apart(sequence, || at, encoded.clone()));
         }
-        // Apart from the send queues, so that an encoding that goes wrong harms none.
+        // Encode into a separate buffer, so that a faulty encoder cannot damage a send queue.
         if self.scratch.capacity() > SCRATCH_LEN_MAX {
             self.scratch = BytesMut::new();
         }
@@ -600,7 +612,7 @@ impl State {
         Ok(())
     }
 
-    /// The idle writers of send queues that the message which is being sent has gone into.
+    /// Takes the wakers of the idle writers whose send queues received the current message.
     fn idle_wakers(&mut self) -> Vec<Waker> {
         if self.has_one_send_queue() && self.all.idle.is_empty() {
             return Vec::new();

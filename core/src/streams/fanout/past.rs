@@ -1,4 +1,5 @@
-//! Those who are behind the queue: consumers that are sent what was kept, and the disk and the fold, which are to have each message.
+//! Access to the history, for consumers that are catching up and for the followers (the disk writer
+//! and the fold), which must process every message.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -14,13 +15,13 @@ use smalti_messaging::streams::{Beginning, Criteria};
 use super::{Fanout, Reader, State, Taken};
 use crate::meters::Retained;
 
-/// Names those behind the queue among the idle writers.
+/// Returns the key of a follower among the idle writers.
 const fn idle_id(who: Follower) -> SubscriptionId {
     SubscriptionId(u64::MAX - who as u64)
 }
 
 impl Fanout {
-    /// The same, which also keeps what was sent, within these limits.
+    /// Enables a history with the given limits and followers.
     pub(in super::super) fn keeping(self, limits: History, followers: &[Follower]) -> Self {
         let mut kept = Buffer::new(limits, RETAINED_MIN);
         followers.iter().for_each(|&who| kept.add_follower(who));
@@ -28,33 +29,33 @@ impl Fanout {
         self
     }
 
-    /// So many messages of former lives are on disk.
+    /// Sets the number of messages of earlier runs that are on disk.
     pub(in super::super) fn store_from(&self, base: u64) {
         let mut state = self.lock();
         let Some(kept) = &mut state.all.kept else {
             return;
         };
         let more = kept.set_base(base);
-        // Those who were there before that was known.
+        // Adjust the subscriptions that started before the files were opened.
         for reader in state.readers.values_mut() {
             reader.cursor.shift(more);
         }
     }
 
-    /// What a follower has not had, in bytes.
+    /// Returns the number of bytes that a follower has not processed.
     pub(in super::super) fn waiting(&self, who: Follower) -> u64 {
         let state = self.lock();
         let kept = state.all.kept.as_ref();
         kept.and_then(|it| it.backlog(who)).unwrap_or(0)
     }
 
-    /// Whether all messages from `next` on are in memory.
+    /// Returns whether all messages from sequence number `next` on are in memory.
     pub(in super::super) fn has_from(&self, next: u64) -> bool {
         let state = self.lock();
         state.all.kept.as_ref().is_some_and(|it| it.has_from(next))
     }
 
-    /// Completes when there are messages that a follower has not had; gives `false` where there will be none any more.
+    /// Polls until a follower has unprocessed messages. Returns `false` if no more can follow.
     pub(in super::super) fn poll_behind(&self, who: Follower, cx: &Context<'_>) -> Poll<bool> {
         let mut state = self.lock();
         state.all.seal();
@@ -68,8 +69,9 @@ impl Fanout {
         Poll::Pending
     }
 
-    /// Gives the segments that a follower is to have next, of about `limit` bytes, each in one or more pieces, and the message that comes after them; `None`
-    /// where nobody follows there.
+    /// Returns about `limit` bytes of a follower's unprocessed segments, and the sequence number
+    /// after them. Each segment consists of one or more chunks. Returns `None` if the follower is
+    /// not registered.
     pub(in super::super) fn take_behind(
         &self,
         who: Follower,
@@ -80,17 +82,17 @@ impl Fanout {
         state.all.kept.as_mut()?.unprocessed(who, limit)
     }
 
-    /// A follower has had all messages before `end`.
+    /// Records that a follower has processed all messages before sequence number `end`.
     pub(in super::super) fn followed(&self, who: Follower, end: u64) {
         self.change_kept(|kept| kept.processed(who, end));
     }
 
-    /// Nobody follows there any more.
+    /// Unregisters a follower.
     pub(in super::super) fn follow_no_more(&self, who: Follower) {
         self.change_kept(|kept| kept.remove_follower(who));
     }
 
-    /// Changes what may have been waited for.
+    /// Modifies the history buffer and wakes blocked senders.
     fn change_kept(&self, change: impl FnOnce(&mut Buffer)) {
         let mut state = self.lock();
         state.all.kept.as_mut().map(change);
@@ -99,7 +101,7 @@ impl Fanout {
         wakers.into_values().for_each(Waker::wake);
     }
 
-    /// What is in memory of what was sent; `None` where nothing is kept.
+    /// Returns the size of the in-memory history, or `None` if there is no history.
     pub(in super::super) fn kept(&self) -> Option<Retained> {
         self.lock().all.kept.as_ref().map(|kept| Retained {
             messages: kept.messages(),
@@ -107,8 +109,8 @@ impl Fanout {
         })
     }
 
-    /// Adds a subscription that begins in the past, as far as that is kept. Gives the sequence number of its first message; `None`
-    /// where nothing is kept.
+    /// Adds a subscription that starts in the in-memory history. Returns its first sequence number,
+    /// or `None` if there is no history.
     pub(in super::super) fn subscribe_from(
         &self,
         id: SubscriptionId,
@@ -119,7 +121,8 @@ impl Fanout {
         self.subscribe_at(id, criteria, |kept, end| kept.first(beginning, end, now))
     }
 
-    /// The same for what is on disk. `first` is given the offset of the next message and says where to begin; gives that.
+    /// Adds a subscription that starts in the durable history. `first` maps the offset of the next
+    /// message to the start offset, which is returned.
     pub(in super::super) fn subscribe_stored(
         &self,
         id: SubscriptionId,
@@ -147,14 +150,14 @@ impl Fanout {
         Some(next)
     }
 
-    /// A subscription has had what is on disk up to this offset.
+    /// Records that a subscription has read the history up to `offset`.
     pub(in super::super) fn read_up_to(&self, id: SubscriptionId, offset: u64) {
         if let Some(reader) = self.lock().readers.get_mut(&id) {
             reader.cursor.seek(offset);
         }
     }
 
-    /// Takes its place in the queue from a subscription. It is sent what was kept, until it has caught up.
+    /// Moves a subscription from the live queue to the history until it has caught up.
     pub(in super::super) fn go_back(&self, id: SubscriptionId) {
         let mut state = self.lock();
         let base = state.all.kept.as_ref().map_or(0, Buffer::base);
@@ -169,7 +172,7 @@ impl Fanout {
         if cursor.until.is_some() {
             reader.cursor.finish(end);
         }
-        // It may have taken all since it was looked at, and wait.
+        // The writer may have emptied its queue and become idle since the inspection.
         let writer = send_queue.idle.remove(&id);
         send_queue.unsubscribe(cursor, undelivered);
         state.forget(id);
@@ -181,8 +184,8 @@ impl Fanout {
 }
 
 impl State {
-    /// Gives what was kept to a subscription that began in the past, and its place in the queue once nothing is left. `None` where it has
-    /// its place.
+    /// Takes the next batch from the history, and moves the subscription to the live queue once it
+    /// has caught up. Returns `None` if the subscription is not reading from the history.
     pub(super) fn take_kept(
         &mut self,
         id: SubscriptionId,

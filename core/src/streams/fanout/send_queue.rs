@@ -1,4 +1,4 @@
-//! A send queue: the segments of those subscriptions that want the same messages.
+//! The queue of segments that all subscriptions with the same criteria share.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -19,7 +19,8 @@ use smalti_messaging::streams::segment::{DatumTooLarge, Header, Segment, Segment
 use super::super::capacity::SHORT;
 use super::undelivered::Undelivered;
 
-/// Full blocks that are kept to be used again: as many as the queue and the transport hold by default.
+/// The maximum number of full blocks that are retained for reuse. This covers the data that the
+/// queue and the transport hold by default.
 const USED_MAX: usize = 10;
 
 /// The reason why a message was not queued.
@@ -56,45 +57,47 @@ pub(super) struct Cursor {
 }
 
 pub(super) struct SendQueue {
-    /// Whether its messages are chosen by criteria, so that others are passed over.
+    /// Whether the queue is filtered by criteria and writes selected segments.
     selected: bool,
-    /// A segment of this many bytes takes no more messages.
+    /// The size in bytes at which a segment is full.
     segment_len: usize,
-    /// Ends with the open segment.
+    /// The current memory block, which ends with the open segment.
     block: BytesMut,
-    /// The ends of the blocks before, the oldest first, while writers have work. An allocator would give their memory back to the
-    /// system, and to get it anew takes longer than to fill it.
+    /// Handles to earlier blocks, oldest first, which are reused while the writers are busy. An
+    /// allocator would return the memory to the operating system, and allocating it again takes
+    /// longer than filling it.
     used: VecDeque<BytesMut>,
     open: Option<SegmentWriter>,
     sealed: VecDeque<Sealed>,
-    /// The number of the first of `sealed`. Segments are numbered as they are sealed.
+    /// The number of the first segment in `sealed`. Segments are numbered in the order of sealing.
     first_sealed: u64,
     sealed_bytes: usize,
     sealed_messages: u64,
-    /// The sequence number up to which its segments say what became of each message.
+    /// The sequence number before which every message is included in a segment or marked as
+    /// skipped.
     covered: u64,
-    /// The longest message of late: how much to keep free for one.
+    /// The size of the largest recent message, which determines how much space to reserve.
     longest: usize,
-    /// Subscriptions that take what is sent from now on.
+    /// The number of subscriptions that receive new messages.
     takers: usize,
-    /// All subscriptions, also those that only take what is there.
+    /// The number of all subscriptions, including those that are leaving.
     cursors: usize,
-    /// Whether the message that is being sent, or was sent last, goes into it.
+    /// Whether the current or most recent message belongs in this queue.
     pub(super) wants: bool,
-    /// Writers that have nothing else to send.
+    /// The wakers of writers that have nothing to send.
     pub(super) idle: BTreeMap<SubscriptionId, Waker>,
-    /// Its segments, also those that every subscription has taken.
+    /// The history, which also retains segments that every subscription has taken.
     pub(super) kept: Option<Buffer>,
 }
 
 struct Sealed {
     head: Bytes,
-    /// Its last message, where that was not copied.
+    /// The last message, if it was not copied into `head`.
     tail: Option<Bytes>,
     count: u32,
-    /// Subscriptions that have not taken it.
+    /// The number of subscriptions that have not taken the segment.
     missing: usize,
-    /// Whether any has.
+    /// Whether any subscription has taken the segment.
     taken: bool,
 }
 
@@ -103,7 +106,7 @@ impl Sealed {
         self.head.len() + self.tail.as_ref().map_or(0, Bytes::len)
     }
 
-    /// The messages with their sequence numbers; what was not copied is left out.
+    /// Returns the messages and their sequence numbers. The segment must not have a `tail`.
     fn messages(&self, selected: bool) -> impl Iterator<Item = (u64, Bytes)> {
         let frame = self.head.slice(FRAME_HEADER_LEN..);
         let segment = if selected {
@@ -138,12 +141,13 @@ impl SendQueue {
         }
     }
 
-    /// Whether its last message was short, and those of late. One that was not copied has ended its segment.
+    /// Returns whether all recent messages were small. A zero-copy message seals its segment, so
+    /// the result is then `false`.
     pub(super) const fn is_short(&self) -> bool {
         self.open.is_some() && self.longest <= SHORT
     }
 
-    /// Whether messages go into it: somebody takes them, or they are kept for those who come later.
+    /// Returns whether the queue needs new messages, for a subscription or for the history.
     pub(super) const fn has_use(&self) -> bool {
         self.takers > 0 || self.kept.is_some()
     }
@@ -152,7 +156,7 @@ impl SendQueue {
         self.cursors == 0
     }
 
-    /// The messages that some subscription has not taken.
+    /// Returns the number of messages that some subscription has not taken.
     pub(super) fn messages(&self) -> u64 {
         let open = self.awaited().map_or(0, SegmentWriter::count);
         self.sealed_messages + u64::from(open)
@@ -164,24 +168,24 @@ impl SendQueue {
         self.sealed_bytes + open + behind as usize
     }
 
-    /// The open segment, unless it is there only to be kept.
+    /// Returns the open segment, unless only the history needs it.
     fn awaited(&self) -> Option<&SegmentWriter> {
         self.open.as_ref().filter(|_| self.takers > 0)
     }
 
-    /// The number of the segment that is sealed next.
+    /// Returns the number of the next segment to be sealed.
     pub(super) fn end(&self) -> u64 {
         self.first_sealed + self.sealed.len() as u64
     }
 
-    /// Whether the oldest message waits for this cursor.
+    /// Returns whether `cursor` has yet to take the oldest message.
     pub(super) fn waits_for(&self, cursor: &Cursor) -> bool {
         self.messages() > 0
             && cursor.segment == self.first_sealed
             && cursor.until != Some(cursor.segment)
     }
 
-    /// Appends the message with this sequence number that `encode` writes.
+    /// Appends the message that `encode` writes, with the given sequence number.
     pub(super) fn append(
         &mut self,
         sequence: u64,
@@ -199,7 +203,8 @@ impl SendQueue {
             return Err(error);
         }
         self.covered = sequence + 1;
-        // Falls slowly, so that one long message does not take long blocks for ever.
+        // The estimate decays slowly, so that one large message does not cause large blocks
+        // permanently.
         self.longest = (len - before).max(self.longest - self.longest / 64);
         if len >= self.segment_len {
             self.seal();
@@ -207,7 +212,7 @@ impl SendQueue {
         Ok(())
     }
 
-    /// Appends a message without copying its encoding; its segment ends with it.
+    /// Appends an encoded message without copying it, and seals the segment.
     pub(super) fn append_apart(
         &mut self,
         sequence: u64,
@@ -228,7 +233,7 @@ impl SendQueue {
         Ok(())
     }
 
-    /// The open segment, begun where there is none.
+    /// Returns the open segment, and starts one if necessary.
     fn open(
         &mut self,
         sequence: u64,
@@ -239,14 +244,15 @@ impl SendQueue {
             && let Some(open) = &self.open
             && at().since(open.at()) >= SEGMENT_SPAN
         {
-            // No writer asks for it, so that it could stay open for as long as it is not full.
+            // No writer will seal the segment, so it could otherwise stay open until it is full.
             self.seal();
         }
         if self.open.is_none() {
             self.make_room();
         }
         let block = &mut self.block;
-        // Stays in its place while the message is encoded: should that panic, the messages before it are as they were.
+        // The writer stays in `self.open` during encoding, so that earlier messages survive a
+        // panic.
         let open = self.open.get_or_insert_with(|| {
             if self.selected {
                 SegmentWriter::begin_selected(block, self.covered, at())
@@ -257,7 +263,7 @@ impl SendQueue {
         (open, block)
     }
 
-    /// Makes room for a segment and one more message, so that writing seldom moves what is written.
+    /// Reserves space for a segment and one more message, so that writes rarely reallocate.
     fn make_room(&mut self) {
         let needed = self.segment_len + self.longest;
         if self.block.capacity() - self.block.len() >= needed {
@@ -270,9 +276,9 @@ impl SendQueue {
         self.block = free.unwrap_or_else(|| BytesMut::with_capacity(needed.max(BLOCK_LEN)));
     }
 
-    /// Keeps the full block, and gives the oldest one if nothing of that is in use any more.
+    /// Stores the full block for reuse, and returns the oldest block if it is no longer referenced.
     fn exchange_block(&mut self, needed: usize) -> Option<BytesMut> {
-        // Blocks for long messages are not kept.
+        // Oversized blocks are not reused.
         if needed > BLOCK_LEN {
             self.used.clear();
             return None;
@@ -290,8 +296,8 @@ impl SendQueue {
         None
     }
 
-    /// Drops the open segment if an encoding has cut off some of it, and panicked for that. Consumers find
-    /// the hole in the sequence.
+    /// Discards the open segment if a faulty encoder has truncated it, which causes a panic.
+    /// Consumers detect the resulting gap.
     fn drop_if_cut(&mut self) {
         if (self.open.as_ref()).is_some_and(|open| !open.is_whole(&self.block)) {
             self.abandon();
@@ -304,14 +310,14 @@ impl SendQueue {
         }
     }
 
-    /// Makes the open segment one that can be taken.
+    /// Seals the open segment, so that writers can take it.
     pub(super) fn seal(&mut self) {
         self.drop_if_cut();
         let Some(open) = self.open.take() else {
             return;
         };
         if open.is_empty() {
-            // The encoding of what would have been its first message has panicked.
+            // The encoder of the segment's first message has panicked.
             open.abandon(&mut self.block);
             return;
         }
@@ -330,7 +336,7 @@ impl SendQueue {
                 tail: tail.clone(),
             });
             if self.takers == 0 && self.sealed.is_empty() {
-                // Nobody waits for it in the queue.
+                // Only the history needs the segment.
                 self.first_sealed += 1;
                 return;
             }
@@ -347,12 +353,14 @@ impl SendQueue {
         self.sealed.push_back(sealed);
     }
 
-    /// A subscription that takes what is sent from the message `next` on.
+    /// Adds a subscription that starts at sequence number `next`, and returns the number of its
+    /// first segment.
     pub(super) fn subscribe(&mut self, next: u64) -> u64 {
         self.seal();
         if self.takers == 0 {
-            // Nobody has looked at what was sent since. Where others are there, the next segment begins where they
-            // stand, before this subscription: to it that is passed over, while to them a later one would be a gap.
+            // No subscription needs the earlier messages. If there are other subscriptions, the
+            // next segment must start at their position instead, or they would see a gap. The new
+            // subscription treats the overlap as skipped.
             self.covered = next;
         }
         self.takers += 1;
@@ -360,7 +368,7 @@ impl SendQueue {
         self.end()
     }
 
-    /// Lets a subscription end with what is there now.
+    /// Ends a subscription after the currently queued messages.
     pub(super) fn finish(&mut self, cursor: &mut Cursor) {
         if cursor.until.is_none() {
             self.seal();
@@ -369,7 +377,7 @@ impl SendQueue {
         }
     }
 
-    /// Removes a subscription. What it has not taken it will not get.
+    /// Removes a subscription and discards its queued messages.
     pub(super) fn unsubscribe(&mut self, cursor: &Cursor, undelivered: &mut Option<Undelivered>) {
         self.cursors -= 1;
         let left = self.left(cursor);
@@ -389,7 +397,7 @@ impl SendQueue {
         self.release(undelivered);
     }
 
-    /// The message up to which a subscription knows what has become of each.
+    /// Returns the first sequence number that the subscription has neither taken nor skipped.
     pub(super) fn due(&mut self, cursor: &Cursor) -> u64 {
         self.seal();
         let due = self.sealed.range(self.left(cursor)).next();
@@ -419,18 +427,19 @@ impl SendQueue {
         (messages, after)
     }
 
-    /// Which of the sealed segments a subscription is still to take.
+    /// Returns the indexes of the sealed segments that a subscription has yet to take.
     fn left(&self, cursor: &Cursor) -> Range<usize> {
         let until = cursor.until.unwrap_or_else(|| self.end());
         if cursor.segment == until {
-            // Nothing is kept for it any more, so that all of it may be behind the oldest segment.
+            // The cursor retains no segments, so it may be before `first_sealed`.
             return 0..0;
         }
         let place = |segment| (segment - self.first_sealed) as usize;
         place(cursor.segment)..place(until)
     }
 
-    /// Gives a subscription what is sealed, until it is more than `limit` bytes, and the number of messages in it.
+    /// Appends about `limit` bytes of segments for a subscription to `frames`, and returns the
+    /// number of messages in them.
     pub(super) fn take(
         &mut self,
         cursor: &mut Cursor,
@@ -467,7 +476,7 @@ impl SendQueue {
         messages
     }
 
-    /// Drops what every subscription has taken, or will never take; `false` where there is nothing of it.
+    /// Releases the segments that no subscription needs, and returns whether there were any.
     pub(super) fn release(&mut self, undelivered: &mut Option<Undelivered>) -> bool {
         let mut released = false;
         while let Some(front) = self.sealed.front()

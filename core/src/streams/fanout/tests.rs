@@ -24,7 +24,7 @@ fn push(fanout: &Fanout, message: impl Into<Bytes>) -> Result<(), PushError> {
     fanout.push(&Raw(message.into()), false, WallTime::default)
 }
 
-/// All that is queued for `id` now: sequence numbers and messages.
+/// Takes all messages that are queued for `id`, with their sequence numbers.
 fn take(fanout: &Fanout, id: SubscriptionId) -> Vec<(u64, Bytes)> {
     let cx = Context::from_waker(Waker::noop());
     let mut messages = Vec::new();
@@ -71,7 +71,7 @@ fn messages_are_encoded_once_whatever_the_number_of_consumers() {
     for n in 1..4 {
         let other = take(&fanout, id(n));
         assert_eq!(other, first);
-        // The same bytes, not equal ones.
+        // The subscriptions share the same memory.
         assert_eq!(other[0].1.as_ptr(), first[0].1.as_ptr());
     }
     assert_eq!(encoded.load(Ordering::Relaxed), 100);
@@ -93,14 +93,14 @@ fn blocks_are_used_again_once_nobody_holds_anything_of_them() {
         frames.remove(0)
     };
     let held = send(1);
-    // An allocator might give the same memory again, if nothing else took it meanwhile.
+    // The extra allocations prevent the allocator from returning the same memory by chance.
     let (mut places, mut others) = (std::collections::BTreeSet::new(), Vec::new());
     for _ in 0..1_000 {
         places.insert(send(2).as_ptr());
         others.push(Vec::<u8>::with_capacity(BLOCK_LEN));
     }
     assert!(places.len() < 400, "{} places", places.len());
-    assert!(held.ends_with(&[1; 10_000]), "it was written over");
+    assert!(held.ends_with(&[1; 10_000]), "a referenced block was overwritten");
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn without_consumers_messages_are_refused_or_by_wish_sent_to_nobody() {
     assert!(matches!(push(&fanout, "x"), Err(PushError::Offline)));
     fanout.set_online(true, None);
     (0..100).for_each(|_| push(&fanout, "x").unwrap());
-    // A consumer that comes then sees by the sequence what there was.
+    // The first sequence number of a later consumer reflects the earlier messages.
     assert_eq!(fanout.subscribe(id(0), None), 100);
     push(&fanout, "y").unwrap();
     assert_eq!(take(&fanout, id(0)), [(100, Bytes::from_static(b"y"))]);
@@ -216,7 +216,7 @@ fn a_message_that_cannot_be_encoded_leaves_no_trace() {
     assert_eq!(sequences, [0, 1]);
 }
 
-/// Its encoding goes wrong, and leaves something behind.
+/// A message whose encoder fails and leaves the buffer modified.
 enum Bomb {
     Appends,
     CutsOff,
@@ -256,7 +256,8 @@ fn push_that_panics(fanout: &Fanout, bomb: &Bomb) {
 fn an_encoding_that_panics_harms_no_other_message() {
     let fanout = online(10);
     fanout.subscribe(id(0), None);
-    // As the first of a segment, also where the next to happen is a writer, and within one.
+    // The panic occurs at the start of a segment (followed by a take or a push), and in the middle
+    // of one.
     push_that_panics(&fanout, &Bomb::Appends);
     assert_eq!(take(&fanout, id(0)), []);
     push_that_panics(&fanout, &Bomb::Appends);
@@ -297,8 +298,8 @@ enum Step {
 }
 
 proptest! {
-    /// Each subscription gets every message sent while it was there, in order, and the queue never holds
-    /// more than it may.
+    /// Each subscription receives, in order, every message that was sent while it was subscribed.
+    /// The queue never exceeds its capacity.
     #[test]
     fn every_subscription_gets_all_in_order(steps in prop::collection::vec(
         prop_oneof![
@@ -351,7 +352,8 @@ fn wants(prefix: &str) -> Option<Criteria> {
 type Messages = Vec<(u64, Bytes)>;
 type Covered = Vec<(u64, u64)>;
 
-/// As [`take`], of a subscription with criteria; with the sequence numbers that each segment covers.
+/// Takes messages like [`take`] for a subscription with criteria, and also returns the range that
+/// each segment covers.
 fn take_selected(fanout: &Fanout, id: SubscriptionId) -> (Messages, Covered) {
     let (mut messages, mut covered) = (Vec::new(), Vec::new());
     for mut segment in take_segments(fanout, id) {
@@ -361,7 +363,7 @@ fn take_selected(fanout: &Fanout, id: SubscriptionId) -> (Messages, Covered) {
     (messages, covered)
 }
 
-/// All segments that are queued now for a subscription with criteria.
+/// Takes all segments that are queued for a subscription with criteria.
 fn take_segments(fanout: &Fanout, id: SubscriptionId) -> Vec<Segment> {
     let cx = Context::from_waker(Waker::noop());
     let (mut segments, mut frames) = (Vec::new(), Vec::new());
@@ -386,7 +388,7 @@ fn criteria_choose_and_what_they_pass_over_leaves_no_hole() {
     let (messages, covered) = take_selected(&fanout, id(0));
     assert_eq!(messages, [chosen(0, "a0"), chosen(3, "a3")]);
     assert_eq!(covered, [(0, 4)]);
-    // Nothing is taken in, nor is anybody woken, for what nobody wants.
+    // A message that matches no criteria is not queued and wakes no writer.
     let (wakes, waker) = counted();
     let cx = Context::from_waker(&waker);
     let mut frames = Vec::new();
@@ -397,20 +399,21 @@ fn criteria_choose_and_what_they_pass_over_leaves_no_hole() {
     );
     (4..2_000).for_each(|_| push(&fanout, "b").unwrap());
     assert_eq!(wakes.count(), 0);
-    // A consumer that comes later shares the segments from then on.
+    // A later consumer shares the subsequent segments.
     assert_eq!(fanout.subscribe(id(1), wants("a")), 2_000);
     push(&fanout, "a2000").unwrap();
     assert_eq!(wakes.count(), 1);
     for n in 0..2 {
         let (messages, covered) = take_selected(&fanout, id(n));
         assert_eq!(messages, [chosen(2_000, "a2000")]);
-        // It begins where the first one stands: a later beginning would be a gap to it.
+        // The segment starts at the first consumer's position, which would otherwise see a gap.
         assert_eq!(covered, [(4, 2_001)]);
     }
 }
 
 proptest! {
-    /// Subscriptions that share a send queue come and go, and none ever sees a gap, nor misses a message that its criteria choose.
+    /// While subscriptions join and leave a shared send queue, none of them sees a gap or misses a
+    /// matching message.
     #[test]
     fn who_comes_to_a_shared_send_queue_makes_no_gap_for_who_is_there(steps in prop::collection::vec(
         prop_oneof![
@@ -526,11 +529,11 @@ fn who_leaves_gets_what_was_there_and_its_end() {
         fanout.poll_take(&cx, id(0), BATCH_LEN, &mut frames),
         Poll::Ready(Taken::End)
     );
-    // Also when the others have taken more than it will, and it is gone by then.
+    // A finished subscription can be removed after the others have advanced beyond its end.
     assert_eq!(take(&fanout, id(1)).len(), 2);
     assert_eq!(take(&fanout, id(0)), []);
     fanout.unsubscribe(id(0));
-    // The last one who takes anything leaves, and comes again.
+    // The last active subscription leaves, and a new one joins.
     let (wakes, waker) = counted();
     let idle = Context::from_waker(&waker);
     assert!(
@@ -585,14 +588,14 @@ fn what_nobody_takes_is_kept_for_who_asks_for_it() {
         push(&fanout, message).unwrap();
     }
     assert_eq!(undelivered(&fanout), ["before", "c"]);
-    // What one has taken is not undelivered when another leaves without it, nor is what another may still take.
+    // A message is not undelivered if another subscription has taken it or can still take it.
     assert_eq!(take_selected(&fanout, id(1)).0.len(), 1);
     push(&fanout, "abc").unwrap();
     fanout.unsubscribe(id(0));
     assert_eq!(undelivered(&fanout), ["a1"]);
     fanout.unsubscribe(id(1));
     assert_eq!(undelivered(&fanout), ["abc"]);
-    // It fills the queue like anything else.
+    // Undelivered messages count towards the capacity.
     for message in ["1", "2", "3", "4"] {
         push(&fanout, message).unwrap();
     }

@@ -1,4 +1,4 @@
-//! Messages that were sent and that no subscription has taken, for who asks for them.
+//! Collects the messages that no subscription has taken, for the application's undelivered sink.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::task::{Context, Poll, Waker};
@@ -7,9 +7,9 @@ use bytes::Bytes;
 
 #[derive(Default)]
 pub(super) struct Undelivered {
-    /// Messages that nobody has taken yet, with the number of send queues that each is in.
+    /// The number of send queues that contain each message that has not been taken yet.
     waiting: BTreeMap<u64, usize>,
-    /// Encodings of those that nobody will take any more.
+    /// The encoded messages that no subscription will take.
     queue: VecDeque<Bytes>,
     bytes: usize,
     waker: Option<Waker>,
@@ -24,7 +24,7 @@ impl Undelivered {
         self.bytes
     }
 
-    /// A message is sent, by so many send queues.
+    /// Records that a message was appended to `send_queues` send queues.
     pub(super) fn sent(&mut self, sequence: u64, send_queues: usize, encoded: &[u8]) {
         if send_queues == 0 {
             self.push(Bytes::copy_from_slice(encoded));
@@ -33,12 +33,12 @@ impl Undelivered {
         }
     }
 
-    /// A subscription has taken it.
+    /// Records that a subscription has taken a message.
     pub(super) fn delivered(&mut self, sequence: u64) {
         self.waiting.remove(&sequence);
     }
 
-    /// Nobody will take it from one of its send queues, nor has.
+    /// Records that a send queue has released a message that none of its subscriptions took.
     pub(super) fn dropped(&mut self, sequence: u64, encoded: Bytes) {
         let Some(send_queues) = self.waiting.get_mut(&sequence) else {
             return;
@@ -56,14 +56,14 @@ impl Undelivered {
         self.wake();
     }
 
-    /// Wakes who takes them, where there is anything new for it.
+    /// Wakes the task that forwards undelivered messages.
     pub(super) fn wake(&mut self) {
         if let Some(waker) = self.waker.take() {
             waker.wake();
         }
     }
 
-    /// The next one; `None` where there are none and `is_over` says that there will be none.
+    /// Polls for the next message. Returns `None` if the queue is empty and `is_over` is set.
     pub(super) fn poll_take(&mut self, cx: &Context<'_>, is_over: bool) -> Poll<Option<Bytes>> {
         if let Some(encoded) = self.queue.pop_front() {
             self.bytes -= encoded.len();

@@ -1,4 +1,4 @@
-//! `smalti dashboard`: a page in the browser that shows how a network stands, as it changes.
+//! `smalti dashboard`, which serves a web page with the live status of a network.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
@@ -13,10 +13,10 @@ use crate::args::DashboardArguments;
 use crate::observer::{Observer, observe};
 use crate::{Failure, print};
 
-/// The page, with all that it needs.
+/// The self-contained HTML page.
 const PAGE: &str = include_str!("page.html");
 
-/// How often peers are asked.
+/// The interval at which peers are inspected.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until Ctrl-C.
@@ -36,13 +36,13 @@ pub(crate) async fn run(arguments: DashboardArguments) -> Result<(), Failure> {
         }
     });
     match shown.await {
-        // That is how it is ended.
+        // An interrupt is the normal way to stop this command.
         Err(Failure::Interrupted) => Ok(()),
         result => result,
     }
 }
 
-/// Keeps the state as it is now, for as long as it is polled.
+/// Refreshes `state` periodically until the future is dropped.
 async fn look(observer: &mut Observer, state: &Mutex<String>) {
     loop {
         observer.sleep(INTERVAL).await;
@@ -81,7 +81,7 @@ fn answer(target: Target<'_>, allowed_hosts: &[String], state: &Mutex<String>) -
             let state = state.lock().ignore_poison();
             ("application/json", state.clone())
         }
-        _ => return Answer::plain(StatusCode::NOT_FOUND, "there are / and /state"),
+        _ => return Answer::plain(StatusCode::NOT_FOUND, "not found; the endpoints are / and /state"),
     };
     Answer {
         status: StatusCode::OK,

@@ -112,7 +112,7 @@ fn change_line(change: &JsonChange, watch: bool) -> Line {
         .with("value", change.value.as_ref())
 }
 
-/// The key on the command line.
+/// The key that the user passed on the command line.
 struct Key {
     text: String,
     json: Option<Value>,

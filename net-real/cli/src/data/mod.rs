@@ -16,7 +16,7 @@ use crate::{Failure, print};
 
 #[derive(Debug, Args)]
 pub(crate) struct CollectionArguments {
-    /// The collection: its name, or a prefix of its group id
+    /// The name or group id prefix of the collection
     #[arg(value_name = "COLLECTION")]
     name: String,
 
@@ -37,7 +37,7 @@ pub(crate) struct CollectionArguments {
 
 #[derive(Debug, Args)]
 pub(crate) struct TapArguments {
-    /// The stream: its name, or a prefix of its id
+    /// The name or id prefix of the stream
     #[arg(value_name = "STREAM")]
     stream: String,
 

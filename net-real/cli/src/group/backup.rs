@@ -1,4 +1,4 @@
-//! `smalti group backup` and `smalti group restore`: the state of a group in a file, and back.
+//! `smalti group backup` and `smalti group restore`.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write as _};
@@ -17,7 +17,7 @@ use crate::Failure;
 use crate::inspect::table::human_duration;
 use crate::observer::Observer;
 
-/// How to go about it.
+/// The options of a backup or a restore.
 #[derive(Clone, Copy)]
 pub(super) struct Wishes<'a> {
     pub(super) target: &'a Target,
@@ -26,7 +26,7 @@ pub(super) struct Wishes<'a> {
     pub(super) yes: bool,
 }
 
-/// Writes the state of a group to a file that is not there yet.
+/// Writes the state of a group to a new file.
 pub(super) async fn take(observer: &mut Observer, wishes: Wishes<'_>) -> Result<bool, Failure> {
     let Wishes {
         file,
@@ -37,7 +37,7 @@ pub(super) async fn take(observer: &mut Observer, wishes: Wishes<'_>) -> Result<
     let shown = file.display();
     if file.exists() {
         return Err(Failure::Impossible(format!(
-            "{shown} is there already, and is not overwritten: give another name"
+            "{shown} already exists and is not overwritten; choose another file name"
         )));
     }
     let report = target.observe(observer).await;
@@ -48,7 +48,7 @@ pub(super) async fn take(observer: &mut Observer, wishes: Wishes<'_>) -> Result<
         "requesting a backup of group {name} from peer {short}, to be written to {shown}"
     ))?;
     if dry_run {
-        say("nothing was written, as --dry-run says")?;
+        say("dry run: nothing was written")?;
         return Ok(true);
     }
     let mut progress = Progress::new("received");
@@ -62,16 +62,16 @@ pub(super) async fn take(observer: &mut Observer, wishes: Wishes<'_>) -> Result<
         .map_err(|error| Failure::Impossible(explain(peer, &error)))?;
     let bytes = backup.to_bytes();
     write(file, &bytes)
-        .map_err(|error| Failure::Impossible(format!("{shown} cannot be written: {error}")))?;
+        .map_err(|error| Failure::Impossible(format!("failed to write {shown}: {error}")))?;
     let (len, version) = (bytes.len(), backup.version());
     say(&format!(
-        "done: {len} bytes, with all entries up to {}",
+        "done: wrote {len} bytes, up to log index {}",
         version.index
     ))?;
     Ok(true)
 }
 
-/// Writes a new file that only this user can read, all of it or none.
+/// Creates a file that only this user can read, and removes it if the write fails.
 fn write(file: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut options = OpenOptions::new();
     let mut open = options
@@ -81,13 +81,14 @@ fn write(file: &Path, bytes: &[u8]) -> io::Result<()> {
         .open(file)?;
     let written = open.write_all(bytes).and_then(|()| open.sync_all());
     if written.is_err() {
-        // What is there is no backup. Whether it can be removed changes nothing about that.
+        // The partial file is not a valid backup. The write error is reported even if the removal
+        // fails.
         let _ = std::fs::remove_file(file);
     }
     written
 }
 
-/// Puts the state that a file has in place of that of a group.
+/// Replaces the state of a group with the contents of a backup file.
 pub(super) async fn put_back(observer: &mut Observer, wishes: Wishes<'_>) -> Result<bool, Failure> {
     let Wishes {
         file,
@@ -96,7 +97,7 @@ pub(super) async fn put_back(observer: &mut Observer, wishes: Wishes<'_>) -> Res
         yes,
     } = wishes;
     let unreadable = |why: &dyn std::fmt::Display| {
-        Failure::Impossible(format!("{} cannot be used: {why}", file.display()))
+        Failure::Impossible(format!("failed to read the backup {}: {why}", file.display()))
     };
     let bytes = std::fs::read(file).map_err(|error| unreadable(&error))?;
     let backup = Backup::from_bytes(&bytes).map_err(|error| unreadable(&error))?;
@@ -123,7 +124,7 @@ pub(super) async fn put_back(observer: &mut Observer, wishes: Wishes<'_>) -> Res
     };
     say(&effect(name, &backup, observer.wall()))?;
     if dry_run {
-        say("nothing was changed, as --dry-run says")?;
+        say("dry run: nothing was changed")?;
         return Ok(true);
     }
     if !yes && !confirm().await? {
@@ -138,12 +139,12 @@ pub(super) async fn put_back(observer: &mut Observer, wishes: Wishes<'_>) -> Res
     put.await
         .map_err(|error| Failure::Impossible(explain(peer, &error)))?;
     say(&format!(
-        "done: group {name} has it; members that are behind follow"
+        "done: group {name} is restored; lagging members will catch up"
     ))?;
     Ok(true)
 }
 
-/// The effect of a restore, in words for the operator.
+/// Describes the effect of a restore for the operator.
 fn effect(name: &str, backup: &Backup, now: WallTime) -> String {
     let age = now
         .as_micros()
@@ -151,7 +152,7 @@ fn effect(name: &str, backup: &Backup, now: WallTime) -> String {
     let age = Duration::from_micros(age);
     let (of, age) = (backup.name(), human_duration(age));
     format!(
-        "group {name} gets the state that group {of} had {age} ago.\n\
-         What was written to group {name} since then is LOST, unless another backup has it."
+        "group {name} will be restored to the state that group {of} had {age} ago.\nAll later \
+         writes to group {name} will be LOST, unless another backup contains them."
     )
 }

@@ -1,4 +1,7 @@
-//! `smalti group`: what an operator does about a group: says what would happen, asks, has members do it, and waits until it is done.
+//! `smalti group`, the admin commands for Raft groups.
+//!
+//! Each command prints its effect, asks for confirmation if necessary, sends the operation to the
+//! members, and waits for it to complete.
 
 mod backup;
 mod credentials;
@@ -24,16 +27,16 @@ use crate::args::{GroupCommand, OperatorArguments};
 use crate::observer::{Observer, observe};
 use crate::{Failure, print};
 
-/// How long the group has for it: a lost quorum is certain to its members after a few seconds.
+/// The timeout of an operation. Members need a few seconds to conclude that they have lost quorum.
 const DONE_WITHIN: Duration = Duration::from_secs(30);
 
-/// How often is looked whether it is done.
+/// The interval at which completion is checked.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 pub(crate) const UNCHECKED_TICKETS: &str = "the group requires tickets, but the tickets of its members are \
     not verified; pass the issuer's public key with --ticket-key, or pass --no-ticket-check";
 
-/// Gives whether it was done.
+/// Runs a group command, and returns whether it completed.
 pub(crate) async fn run(command: GroupCommand) -> Result<bool, Failure> {
     let (arguments, action) = command.into_parts();
     let OperatorArguments {
@@ -75,7 +78,7 @@ pub(crate) async fn run(command: GroupCommand) -> Result<bool, Failure> {
         let plan = Plan::new(&report, target.group(), &action).map_err(Failure::Impossible)?;
         say(&plan.effect)?;
         if dry_run {
-            say("nothing was changed, as --dry-run says")?;
+            say("dry run: nothing was changed")?;
             return Ok(true);
         }
         if plan.is_dangerous && !yes && !confirm().await? {
@@ -125,12 +128,13 @@ async fn delete(observer: &Observer, target: &Target, plan: &Plan) -> Result<boo
     Ok(true)
 }
 
-/// Has the group do it. Gives whether it was done in time.
+/// Sends the operation and waits for its outcome. Returns whether it completed in time.
 async fn carry_out(observer: &mut Observer, target: &Target, plan: &Plan) -> Result<bool, Failure> {
     let mut is_begun = false;
     for _ in 0..DONE_WITHIN.as_millis() / LOOK_EVERY.as_millis() {
-        // The leader removes a voter once it has missed it for some seconds, and forgets the order before.
-        // A `resolve` is lost if the generation to keep is electing a leader.
+        // The leader removes a voter only after it has been unresponsive for a few seconds, and
+        // discards earlier requests. A `resolve` is lost if the generation to keep is electing a
+        // leader.
         if !is_begun || matches!(plan.operation, Operation::Remove(_) | Operation::Resolve(_)) {
             let (network, peer) = (observer.network(), plan.peers[0]);
             match network
@@ -138,7 +142,7 @@ async fn carry_out(observer: &mut Observer, target: &Target, plan: &Plan) -> Res
                 .await
             {
                 Ok(()) => is_begun = true,
-                // Members are certain of it a few seconds after it is seen from outside.
+                // Members detect a lost quorum a few seconds after it is visible from outside.
                 Err(OperationError::Refused(OperationRefused::HasQuorum)) => {}
                 Err(OperationError::Refused(OperationRefused::NoConflict)) if is_begun => {}
                 Err(error) => return Err(Failure::Impossible(explain(peer, &error))),
@@ -152,7 +156,8 @@ async fn carry_out(observer: &mut Observer, target: &Target, plan: &Plan) -> Res
     }
     let seconds = DONE_WITHIN.as_secs();
     eprintln!(
-        "error: it was not done within {seconds} s; `smalti inspect` says how the group stands"
+        "error: the operation did not complete within {seconds} s; run `smalti inspect` for the \
+         group's status"
     );
     Ok(false)
 }
@@ -161,15 +166,16 @@ fn say(line: &str) -> Result<(), Failure> {
     print(&format!("{line}\n"))
 }
 
-/// Asks whether to go on.
+/// Asks the user for confirmation.
 async fn confirm() -> Result<bool, Failure> {
     if !std::io::stdin().is_terminal() {
         return Err(Failure::Impossible(
-            "nobody can be asked whether to go on, as there is no terminal: say --yes".to_owned(),
+            "cannot ask for confirmation because standard input is not a terminal; pass --yes".to_owned(),
         ));
     }
-    print("Go on? [y/N] ")?;
-    // On a thread that nobody waits for where the user interrupts: no read of a terminal can be given up.
+    print("Continue? [y/N] ")?;
+    // A terminal read cannot be cancelled, so it runs on a detached thread that does not block an
+    // interrupt.
     let (sender, answer) = oneshot::channel();
     std::thread::spawn(move || {
         let mut line = String::new();

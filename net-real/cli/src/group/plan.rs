@@ -1,4 +1,5 @@
-//! What is to be done about a group, by which members, and how one sees that it is done.
+//! Plans a group operation by choosing the members to contact, describing the effect and detecting
+//! completion.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -8,16 +9,16 @@ use smalti::{GroupId, PeerId};
 
 use crate::observer::{Group, Report};
 
-/// What the operator wants.
+/// The action that the operator requested.
 #[derive(Clone, Debug)]
 pub(crate) enum Action {
     Create,
     Delete,
     Transfer,
-    /// A voter, by the beginning of its id.
+    /// The voter to remove, identified by its name or a prefix of its id.
     Remove(String),
     Recover,
-    /// The generation to keep, by a prefix of its id.
+    /// The generation to keep, identified by a prefix of its id.
     Resolve(String),
     /// An entry at which the state machine panics.
     Skip(Cursor),
@@ -28,17 +29,17 @@ pub(crate) enum Action {
 #[derive(Debug)]
 pub(super) struct Plan {
     pub(super) group: GroupId,
-    /// The members that are told; one at least.
+    /// The members that receive the operation. Never empty.
     pub(super) peers: Vec<PeerId>,
     pub(super) operation: Operation,
-    /// The effect, in words for the operator.
+    /// A description of the effect for the operator.
     pub(super) effect: String,
-    /// Whether the operator is asked first.
+    /// Whether the operator must confirm the operation.
     pub(super) is_dangerous: bool,
 }
 
 impl Plan {
-    /// Says why it cannot be done where it cannot.
+    /// Plans `action`, or returns the reason why it is impossible.
     pub(super) fn new(report: &Report, group: GroupId, action: &Action) -> Result<Self, String> {
         let group = find(report, group)?;
         let name = &group.name;
@@ -79,7 +80,8 @@ impl Plan {
                     return Err(format!("group {name} has no other voter"));
                 }
                 let effect = format!(
-                    "peer {} hands the leadership of group {name} to the voter that is furthest",
+                    "peer {} will transfer leadership of group {name} to the most up-to-date \
+                     voter",
                     leader.short()
                 );
                 (vec![leader], Operation::TransferLeadership, effect)
@@ -90,11 +92,13 @@ impl Plan {
                 let short = voter.short();
                 if report.peers.iter().any(|it| it.id == voter && it.answers) {
                     return Err(format!(
-                        "peer {short} answers, and would be made a voter again: stop it first, or have its application call leave()"
+                        "peer {short} is reachable and would become a voter again; stop it \
+                         first, or have its application call leave()"
                     ));
                 }
                 let effect = format!(
-                    "peer {short} is removed from the voters of group {name}; if it comes back it catches up before it votes again"
+                    "peer {short} will be removed from the voters of group {name}; if it \
+                     returns, it must catch up before it votes again"
                 );
                 (vec![leader], Operation::Remove(voter), effect)
             }
@@ -113,13 +117,14 @@ impl Plan {
                     .missing
                     .as_ref()
                     .ok_or_else(|| format!("group {name} has its quorum and needs no recovery"))?;
-                // Others may only read, and what they have does not count.
+                // Non-voters may be read-only, so their state does not count.
                 let left = group
                     .members
                     .iter()
                     .filter(|it| group.voters.contains(&it.peer));
                 let left = left.filter(|it| it.role != "stopped");
-                // The member with the best log takes over, whichever is told.
+                // The member with the most up-to-date log takes over, regardless of which member
+                // receives the command.
                 let told = left.clone().min_by_key(|it| (it.behind, it.peer));
                 let told = told.ok_or_else(|| format!("group {name} has no voter left"))?;
                 let left: Vec<PeerId> = left.map(|it| it.peer).collect();
@@ -136,7 +141,7 @@ impl Plan {
                 let stopped = group.members.iter().filter(|it| it.role == "stopped");
                 let told: Vec<PeerId> = stopped.map(|it| it.peer).collect();
                 if told.is_empty() {
-                    return Err(format!("group {name} has stopped on no peer that answers"));
+                    return Err(format!("group {name} has not stopped on any reachable peer"));
                 }
                 let effect = format!(
                     "{} will skip entry {entry} of group {name} after a restart. The commands in the entry are rejected.\n\
@@ -147,7 +152,7 @@ impl Plan {
                 (told, Operation::Skip(*entry), effect)
             }
             Action::Backup(_) | Action::Restore(_) => {
-                return Err("a backup is no plan for a member".to_owned());
+                return Err("backup and restore do not use a plan".to_owned());
             }
         };
         Ok(Self {
@@ -159,7 +164,7 @@ impl Plan {
         })
     }
 
-    /// What has come of it, once it is done.
+    /// Describes the outcome, or returns `None` if the operation has not completed.
     pub(super) fn outcome(&self, report: &Report) -> Option<String> {
         let group = report.groups.iter().find(|it| it.id == self.group)?;
         let leader = group.leader.filter(|_| group.missing.is_none())?;
@@ -226,17 +231,17 @@ fn resolve(group: &Group, wanted: &str) -> Result<(Vec<PeerId>, Operation, Strin
 fn list(peers: &[PeerId]) -> String {
     let peers: Vec<String> = peers.iter().map(PeerId::short).collect();
     match peers.is_empty() {
-        true => "voters that nobody knows".to_owned(),
+        true => "unknown voters".to_owned(),
         false => peers.join(", "),
     }
 }
 
-/// The leader of a group that has its quorum.
+/// Returns the leader of the group. Fails if the group has no leader or no quorum.
 pub(super) fn leader(group: &Group) -> Result<PeerId, String> {
     let leader = group.leader.filter(|_| group.missing.is_none());
     leader.ok_or_else(|| {
         let name = &group.name;
-        format!("group {name} has no leader: `smalti inspect` says what is wrong")
+        format!("group {name} has no leader; run `smalti inspect` for the reason")
     })
 }
 
@@ -265,10 +270,10 @@ fn find_voter(group: &Group, wanted: &str) -> Result<PeerId, String> {
     match found[..] {
         [voter] => Ok(*voter),
         [] => Err(format!(
-            "no voter of group {name} is called '{wanted}': they are {voters}"
+            "no voter of group {name} matches '{wanted}'; the voters are {voters}"
         )),
         _ => Err(format!(
-            "several voters of group {name} begin with '{wanted}': {voters}"
+            "several voters of group {name} match '{wanted}': {voters}"
         )),
     }
 }
@@ -288,8 +293,8 @@ mod tests {
         PeerId::from_bytes([byte; 32])
     }
 
-    /// Two groups whose voters are peers 1, 2 and 3. 3 does not answer, and 2 leads where there is
-    /// a quorum.
+    /// Returns a report of two groups with the voters 1, 2 and 3. Peer 3 is unresponsive, and peer
+    /// 2 is the leader if there is a quorum.
     fn report(has_quorum: bool) -> Report {
         let of = |byte: u8| Peer {
             id: peer(byte),
@@ -408,15 +413,15 @@ mod tests {
             (
                 true,
                 remove("04"),
-                "no voter of group prices is called '04'",
+                "no voter of group prices matches '04'",
             ),
-            (true, remove(""), "no voter of group prices is called ''"),
+            (true, remove(""), "no voter of group prices matches ''"),
             (
                 true,
                 remove("0"),
-                "several voters of group prices begin with '0'",
+                "several voters of group prices match '0'",
             ),
-            (true, remove("01"), "peer 0101010101 answers"),
+            (true, remove("01"), "peer 0101010101 is reachable"),
         ] {
             let why = Plan::new(&report(has_quorum), PRICES, &action).unwrap_err();
             assert!(why.contains(expected), "{why}");

@@ -1,12 +1,12 @@
-//! How far a long transfer has come, on a terminal.
+//! Shows the progress of a long transfer on the terminal.
 
 use std::io::{IsTerminal, Write as _, stderr};
 use std::time::{Duration, Instant};
 
-/// A transfer says nothing before it has taken so long, and then as often.
+/// The delay before the first update, and the interval between updates.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// A progress line on standard error.
 pub(super) struct Progress {
     verb: &'static str,
     told: Instant,
@@ -22,12 +22,12 @@ impl Progress {
         }
     }
 
-    /// So many bytes have gone.
+    /// Reports that `bytes` bytes have been transferred in total.
     pub(super) fn update(&mut self, bytes: usize) {
         if self.told.elapsed() >= PAUSE && stderr().is_terminal() {
             self.told = Instant::now();
             self.has_told = true;
-            // Where standard error is gone nobody looks at it.
+            // If standard error is closed, progress is not needed.
             let _ = write!(stderr(), "\r{} MiB {}", bytes >> 20, self.verb);
         }
     }

@@ -14,7 +14,8 @@ use super::credentials::{Credentials, explain};
 use crate::Failure;
 use crate::observer::{Claim, Observer, Report};
 
-/// How long a peer has to prove its membership. Each side waits up to 5 s for the other's tickets.
+/// The time within which a peer must prove its membership. Each side waits up to 5 s for the
+/// other's tickets.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The number of digits of an id that `smalti inspect` shows.

@@ -1,4 +1,4 @@
-//! Reads the lease holders for `smalti inspect`, with the proofs of a reader.
+//! Reads the lease holders for `smalti inspect`, using the credentials of a reader.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::data::source::{self, Read};
 use crate::group::Credentials;
 use crate::observer::{Claim, Group, Lease, Leases, Observer};
 
-/// The time for reading the leases of one group. It exceeds a member's wait for tickets.
+/// The timeout for reading the leases of one group. It exceeds a member's wait for tickets.
 const TIMEOUT: Duration = Duration::from_secs(7);
 
 /// The maximum number of leases that are listed for one group.

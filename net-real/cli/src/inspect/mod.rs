@@ -1,4 +1,5 @@
-//! `smalti inspect`: joins, waits until the network is known, asks all peers how they stand, prints it, and leaves.
+//! `smalti inspect`, which joins a network, waits for discovery to settle, and prints the status of
+//! all peers.
 
 mod leases;
 pub(crate) mod table;
@@ -10,10 +11,10 @@ use crate::group::Credentials;
 use crate::observer::observe;
 use crate::{Failure, print};
 
-/// Rates are taken over so long.
+/// The period over which rates are measured.
 const RATES_OVER: Duration = Duration::from_millis(500);
 
-/// Gives whether all is well.
+/// Prints the report, and returns whether it contains no problems.
 pub(crate) async fn run(arguments: InspectArguments) -> Result<bool, Failure> {
     let credentials = Credentials::new(arguments.credentials, None)?;
     let looked = observe(arguments.observer, credentials.key(), async |observer| {
@@ -25,7 +26,7 @@ pub(crate) async fn run(arguments: InspectArguments) -> Result<bool, Failure> {
     });
     let report = looked.await?;
     if !report.settled {
-        tracing::warn!("the network still changes: this is how it looked when time was up");
+        tracing::warn!("membership was still changing at the timeout; the report may be incomplete");
     }
     let text = if arguments.json {
         report.to_json()

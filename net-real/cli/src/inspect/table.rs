@@ -1,4 +1,4 @@
-//! A report for people.
+//! Formats a report as human-readable tables.
 
 use std::fmt::Write as _;
 
@@ -7,11 +7,11 @@ use smalti::primitives::Duration;
 
 use crate::observer::{Function, Group, Member, Peer, Report, Stream};
 
-/// An id that nobody has told a name of is shown by so many digits.
+/// The number of digits shown for an id that has no name.
 const SHORT_ID: usize = 10;
 
 impl Report {
-    /// The report as tables, and what is wrong beneath them.
+    /// Formats the report as tables, followed by its problems.
     pub(super) fn to_table(&self) -> String {
         let mut text = self.peers_table();
         let streams = self.streams.iter().map(stream_row).collect();
@@ -27,7 +27,7 @@ impl Report {
         self.append_leases(&mut text);
         // Writing to a string cannot fail.
         let _ = match self.problems.len() {
-            0 => writeln!(text, "\nall is well"),
+            0 => writeln!(text, "\nno problems"),
             1 => writeln!(text, "\n1 problem:"),
             count => writeln!(text, "\n{count} problems:"),
         };
@@ -105,7 +105,7 @@ pub(crate) const PEER_COLUMNS: [&str; 6] = ["PEER", "ADDRESS", "RTT", "UP", "TAG
 
 pub(crate) fn peer_row(peer: &Peer) -> [String; 6] {
     let address = match peer.addresses.as_slice() {
-        _ if peer.relayed => "by a relay".to_owned(),
+        _ if peer.relayed => "relayed".to_owned(),
         [] => "-".to_owned(),
         [address] => address.to_string(),
         [first, more @ ..] => format!("{first} +{}", more.len()),
@@ -157,7 +157,8 @@ pub(crate) fn member_row(group: &Group, member: &Member) -> [String; 7] {
     ]
 }
 
-/// The members of a group, the leader first. What is the same for all is said once.
+/// Returns the rows of a group's members, leader first. Group-wide values appear only in the first
+/// row.
 fn member_rows(group: &Group) -> Vec<[String; 8]> {
     let mut members: Vec<&Member> = group.members.iter().collect();
     members.sort_by_key(|member| (member.role != "leader", member.peer));
@@ -177,7 +178,7 @@ fn with_tolerance<T>(row: [T; 7], tolerates: T) -> [T; 8] {
     [group, peer, role, term, committed, tolerates, behind, state]
 }
 
-/// Appends a table, where it has any rows.
+/// Appends a table, unless it has no rows.
 fn append<const N: usize>(text: &mut String, header: [&str; N], rows: Vec<[String; N]>) {
     if !rows.is_empty() {
         let header = header.map(str::to_owned);
@@ -187,7 +188,7 @@ fn append<const N: usize>(text: &mut String, header: [&str; N], rows: Vec<[Strin
     }
 }
 
-/// Rows as text, each column as wide as its longest cell.
+/// Formats rows with each column as wide as its longest cell.
 fn columns<const N: usize>(rows: &[[String; N]]) -> String {
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
     let widths: [usize; N] = std::array::from_fn(|column| width(column).unwrap_or(0));
@@ -203,7 +204,7 @@ fn columns<const N: usize>(rows: &[[String; N]]) -> String {
     text
 }
 
-/// A name as it is; a whole id by its first digits.
+/// Returns a name unchanged, or the first digits of a full id.
 fn shortened(name: &str) -> String {
     let is_id = name.parse::<PeerId>().is_ok();
     if is_id {
@@ -226,7 +227,7 @@ fn milliseconds(micros: u64) -> String {
     format!("{}.{:03} ms", micros / 1_000, micros % 1_000)
 }
 
-/// The two greatest units, such as `3h 5m`.
+/// Formats a duration using its two largest units, such as `3h 5m`.
 pub(crate) fn human_duration(duration: Duration) -> String {
     let seconds = duration.as_secs();
     let (days, hours, minutes) = (seconds / 86_400, seconds / 3_600 % 24, seconds / 60 % 60);
@@ -284,7 +285,7 @@ PEER        ADDRESS            RTT       UP     TAGS                STREAMS
 0202020202  192.0.2.1:4433 +1  1.050 ms  1m 1s  matcher,0707070707  -
 2 peers
 
-all is well
+no problems
 ";
         assert_eq!(report().to_table(), expected);
     }

@@ -1,4 +1,5 @@
-//! A node that joins a network to look at it: what `inspect` and `top` have in common.
+//! A temporary node that joins a network to inspect it. Every command that queries a network uses
+//! one.
 
 mod report;
 
@@ -24,29 +25,29 @@ use crate::Failure;
 use crate::args::ObserverArguments;
 use crate::node::{configure, runtime};
 
-/// The network counts as known when no peer has come or gone for this long. A join takes two round trips or
-/// three from there on.
+/// The time without membership changes after which discovery is considered settled. A join takes
+/// two or three round trips.
 const QUIET: Duration = Duration::from_millis(300);
 
-/// How long round-trip times are waited for beyond that.
+/// The maximum time to wait for RTT measurements, from the start of settling.
 const RTT_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// How long a peer has to say how it stands.
+/// The timeout of an inspection request.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// The same for one that did not answer the time before.
+/// The shorter timeout for a peer that did not respond to the previous request.
 const SECOND_CHANCE: Duration = Duration::from_millis(500);
 
-/// How often round-trip times are measured: as often as discovery permits.
+/// The interval between RTT probes, which is the minimum that discovery allows.
 const RTT_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// See the module.
+/// A node that inspects its peers and builds reports.
 pub(crate) struct Observer {
     network: Network,
     runtime: Arc<QuicRuntime>,
-    /// Names that the user gives.
+    /// The names that the user passed with `--label`.
     names: Vec<String>,
-    /// Whether the network came to rest.
+    /// Whether discovery settled before the timeout.
     has_settled: bool,
     latest: Asked,
 }
@@ -59,16 +60,18 @@ pub(crate) struct Claim {
     pub(crate) is_leader: bool,
 }
 
-/// What peers said the last time.
+/// The results of one round of inspection requests.
 struct Asked {
     at: Instant,
-    /// All who were asked.
+    /// The peers that were queried.
     catalog: Catalog,
     answers: BTreeMap<PeerId, Inspection>,
 }
 
-/// Joins a network and has `look` look at it. Leaves it when that is done, or when the process is told to end: an observer that is gone without a word
-/// would look like a node that has failed. `key` is the node's, where it must not be just anybody.
+/// Joins a network and runs `look` with the observer.
+///
+/// The node leaves gracefully when `look` returns or the process receives a signal. Otherwise its
+/// peers would see it as a failed node. `key` is the node's key, or `None` for a random one.
 pub(crate) async fn observe<R>(
     arguments: ObserverArguments,
     key: Option<SecretKey>,
@@ -115,7 +118,7 @@ pub(crate) async fn observe<R>(
 }
 
 impl Observer {
-    /// Waits until the network is known.
+    /// Joins the network and waits for discovery to settle.
     async fn join(
         network: Network,
         runtime: Arc<QuicRuntime>,
@@ -135,7 +138,8 @@ impl Observer {
         })
     }
 
-    /// How the network stands. Rates are taken since the last time that peers were asked, or since the observer joined.
+    /// Returns the status of the network. Rates are measured since the previous inspection, or
+    /// since the observer joined.
     pub(crate) async fn observe(&mut self) -> Report {
         self.report(|_, _| true).await
     }
@@ -187,24 +191,24 @@ impl Observer {
         Report::new(&self.network, &now.catalog, &answers, &names, wall, settled)
     }
 
-    /// The observer's node.
+    /// Returns the observer's node.
     pub(crate) const fn network(&self) -> &Network {
         &self.network
     }
 
-    /// The time, by this machine's clock.
+    /// Returns the local wall clock time.
     pub(crate) fn wall(&self) -> WallTime {
         self.runtime.wall()
     }
 
-    /// Waits for so long.
+    /// Sleeps for `duration`.
     pub(crate) async fn sleep(&self, duration: Duration) {
         let until = self.runtime.now() + duration;
         self.runtime.sleep_until(until, "observer").await;
     }
 }
 
-/// Has all peers say how they stand. A peer that does not answer has no entry.
+/// Inspects all peers concurrently. Peers that do not respond are omitted from the answers.
 async fn ask(network: &Network, runtime: &QuicRuntime, before: Option<&Asked>) -> Asked {
     let (now, catalog) = (runtime.now(), network.discovery().catalog());
     let asked = catalog.peers().map(|entry| async move {
@@ -216,19 +220,19 @@ async fn ask(network: &Network, runtime: &QuicRuntime, before: Option<&Asked>) -
         let answer = smalti::select! {
             answer = network.inspect(peer) => answer,
             () = runtime.sleep_until(now + patience, "inspect") => {
-                tracing::info!(peer = %peer.short(), "a peer does not answer in time");
+                tracing::info!(peer = %peer.short(), "peer inspection timed out");
                 return None;
             }
         };
         match answer {
             Ok(inspection) => Some((peer, inspection)),
-            // It is well for all that is known, as in the middle of an upgrade.
+            // Nothing indicates that the peer is unhealthy. This happens during a rolling upgrade.
             Err(LinkError::Dial(DialError::WrongAlpn { .. })) => {
-                tracing::warn!(peer = %peer.short(), "a peer runs another version of Smalti, and does not say how it stands");
+                tracing::warn!(peer = %peer.short(), "peer runs an incompatible version of Smalti and cannot be inspected");
                 Some((peer, Inspection::default()))
             }
             Err(error) => {
-                tracing::info!(peer = %peer.short(), %error, "a peer does not say how it stands");
+                tracing::info!(peer = %peer.short(), %error, "peer inspection failed");
                 None
             }
         }
@@ -259,7 +263,7 @@ async fn join(
         let timeout = runtime.sleep_until(deadline, "inspect");
         let synced = smalti::select! {
             synced = sync_with(network, peer) => synced,
-            () = timeout => Err("no answer in time".to_owned()),
+            () = timeout => Err("timed out".to_owned()),
         };
         match synced {
             Ok(()) => return Ok(()),
@@ -268,8 +272,8 @@ async fn join(
                     |reason| reason,
                     |_| {
                         format!(
-                            "it answers, but does not let this node in ({error}); is it in this network, and \
-                             is the network secret the same?"
+                            "the peer is reachable but did not admit this node ({error}); check \
+                             the network name and the network secret"
                         )
                     },
                 );
@@ -300,7 +304,7 @@ async fn join(
     })
 }
 
-/// Takes over the catalog of `peer`, which proves the network's secret if there is one.
+/// Fetches the catalog of `peer`, which must prove the network secret if there is one.
 async fn sync_with(network: &Network, peer: &BootstrapPeer) -> Result<(), String> {
     let id = match peer.id {
         Some(id) => id,
@@ -315,7 +319,8 @@ async fn sync_with(network: &Network, peer: &BootstrapPeer) -> Result<(), String
     synced.map_err(|error| error.to_string())
 }
 
-/// Dials a peer without being a node. Gives who answers, or says why nobody does.
+/// Dials a peer from a plain endpoint, without a node. Returns the id of the peer that responds, or
+/// the reason for the failure.
 async fn dial(peer: &BootstrapPeer) -> Result<PeerId, String> {
     let mut tuning = Tuning::default();
     tuning.handshake_timeout = Duration::from_secs(2);
@@ -329,7 +334,7 @@ async fn dial(peer: &BootstrapPeer) -> Result<PeerId, String> {
     for host in &peer.hosts {
         match runtime.resolve(host.clone()).await {
             Ok(found) => addresses.extend(found),
-            Err(reason) => return Err(format!("the host name cannot be resolved: {reason}")),
+            Err(reason) => return Err(format!("failed to resolve the host name: {reason}")),
         }
     }
     let endpoint = runtime.bind(config).await.map_err(|e| e.to_string())?;
@@ -337,18 +342,20 @@ async fn dial(peer: &BootstrapPeer) -> Result<PeerId, String> {
     match endpoint.dial(peer.id, addresses, protocol).await {
         Ok(connection) => Ok(connection.peer()),
         Err(DialError::Unreachable { .. }) => Err(
-            "nobody answers there; is the node running, and does the network let UDP through?"
+            "no response from this address; check that the node is running and that UDP is not \
+             blocked"
                 .to_owned(),
         ),
         Err(DialError::WrongPeer { .. }) => Err(
-            "another node answers there; has the node been started anew without a fixed secret?"
+            "a different node is listening at this address; the node may have restarted without \
+             a fixed key"
                 .to_owned(),
         ),
         Err(error) => Err(error.to_string()),
     }
 }
 
-/// Waits until the network is known; false where `deadline` comes first.
+/// Waits for discovery to settle. Returns `false` if `deadline` is reached first.
 async fn settle(mut watch: CatalogWatch, runtime: &QuicRuntime, deadline: Instant) -> bool {
     let started = runtime.now();
     let mut catalog = watch.current();

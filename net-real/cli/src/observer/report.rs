@@ -1,4 +1,5 @@
-//! What an inspection has found, by group and stream, and what is wrong. As JSON it is what `--json` prints.
+//! The results of an inspection, organized by group, stream and function, and the problems found.
+//! `--json` prints this report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -14,27 +15,27 @@ use smalti::streams::{HistoryReport, IncompatibleConsumer, StreamReport};
 use smalti::{FunctionId, GroupId, Network, PeerId, StreamId, Tag};
 use smalti_base::text;
 
-/// A member that is so many entries behind the others is worth a word.
+/// The number of entries by which a member may lag before it is reported as a problem.
 const BEHIND_MAX: u64 = 10_000;
 
-/// What peers have said of themselves, twice.
+/// Two successive rounds of inspection responses.
 pub(super) struct Answers<'a> {
     pub(super) first: &'a BTreeMap<PeerId, Inspection>,
     pub(super) second: &'a BTreeMap<PeerId, Inspection>,
-    /// The time between the two.
+    /// The time between the two rounds.
     pub(super) apart: Duration,
 }
 
-/// What is printed.
+/// The status of a network.
 #[derive(Debug, Serialize)]
 pub(crate) struct Report {
     /// The network's id.
     pub(crate) network: String,
-    /// Its name, or the beginning of its id.
+    /// The network's name, or a prefix of its id.
     pub(crate) name: String,
-    /// Whether no peer came or went for a while before the end.
+    /// Whether membership was stable for a while before the inspection.
     pub(crate) settled: bool,
-    /// What is wrong, in words; nothing where all is well.
+    /// A description of each problem. Empty if the network is healthy.
     pub(crate) problems: Vec<String>,
     pub(crate) peers: Vec<Peer>,
     pub(crate) streams: Vec<Stream>,
@@ -48,19 +49,21 @@ pub(crate) struct Peer {
     /// The node's name, if it has one.
     pub(crate) name: Option<String>,
     pub(crate) addresses: Vec<SocketAddr>,
-    /// Whether this command reaches it through a relay alone.
+    /// Whether this command reaches the peer only through a relay.
     pub(crate) relayed: bool,
-    /// By name, or by id where nobody has told the name.
+    /// The names of the peer's tags, or their ids if the names are unknown.
     pub(crate) tags: Vec<String>,
-    /// The streams that it produces, in the same way.
+    /// The names or ids of the streams that the peer produces.
     pub(crate) streams: Vec<String>,
     /// The smoothed round-trip time, in microseconds.
     pub(crate) rtt_us: Option<u64>,
-    /// For how long the peer says that it runs, in milliseconds.
+    /// The uptime that the peer reports, in milliseconds.
     pub(crate) uptime_ms: u64,
-    /// How long ago it has announced itself, in milliseconds, as far as clocks agree. Peers do so every 15 s on average.
+    /// The time since the peer's last announcement, in milliseconds, subject to clock skew. Peers
+    /// announce every 15 s on average.
     pub(crate) silent_ms: u64,
-    /// Whether it says how it stands. All below is missing of one that does not.
+    /// Whether the peer responded to the inspection. If not, it is missing from the streams, groups
+    /// and functions.
     pub(crate) answers: bool,
 }
 
@@ -70,15 +73,15 @@ pub(crate) struct Stream {
     pub(crate) name: String,
     pub(crate) producers: Vec<PeerId>,
     pub(crate) consumers: Vec<PeerId>,
-    /// What producers send each second, counted once for each consumer.
+    /// The number of messages that producers send per second, counted once per consumer.
     pub(crate) messages_per_s: f64,
     pub(crate) bytes_per_s: f64,
-    /// What consumers have missed since they were started.
+    /// The number of messages that consumers have missed since they started.
     pub(crate) missed: u64,
-    /// The messages that producers keep for late consumers.
+    /// The number of messages that producers retain for late consumers.
     pub(crate) kept: u64,
     pub(crate) kept_bytes: u64,
-    /// The consumers that cannot read it.
+    /// The consumers whose message type is incompatible.
     pub(crate) unread: Vec<Unread>,
 }
 
@@ -86,23 +89,23 @@ pub(crate) struct Stream {
 pub(crate) struct Function {
     pub(crate) id: FunctionId,
     pub(crate) name: String,
-    /// The peers that serve it, or have done so.
+    /// The peers that serve the function or have served it.
     pub(crate) handlers: Vec<PeerId>,
     pub(crate) callers: Vec<PeerId>,
-    /// What all handlers reply to.
+    /// The number of replies per second from all handlers.
     pub(crate) calls_per_s: f64,
-    /// How long that took handlers on average, in microseconds.
+    /// The mean handler latency, in microseconds.
     pub(crate) mean_us: Option<u64>,
-    /// Calls that handlers have refused since they were started.
+    /// The number of calls that handlers have rejected since they started.
     pub(crate) refused: u64,
 }
 
-/// A consumer that cannot read a stream.
+/// A consumer that cannot decode a stream.
 #[derive(Debug, Serialize)]
 pub(crate) struct Unread {
     pub(crate) producer: PeerId,
     pub(crate) consumer: PeerId,
-    /// Where the types differ, what the consumer has there, and what the producer.
+    /// The location at which the types differ, with the consumer's and the producer's type there.
     pub(crate) difference: String,
 }
 
@@ -112,10 +115,10 @@ pub(crate) struct Group {
     pub(crate) name: String,
     pub(crate) leader: Option<PeerId>,
     pub(crate) term: u64,
-    /// Up to which entry of the log some member knows all to be committed.
+    /// The highest commit index of any member.
     pub(crate) committed: u64,
     pub(crate) voters: Vec<PeerId>,
-    /// The voters that are silent, where the group has lost its quorum.
+    /// The unresponsive voters, if the group has lost its quorum.
     pub(crate) missing: Option<Vec<PeerId>>,
     /// The kind of the collection, or `None` for a custom state machine.
     pub(crate) collection: Option<CollectionKind>,
@@ -147,11 +150,12 @@ pub(crate) struct Member {
     pub(crate) peer: PeerId,
     /// `leader`, `follower`, `candidate`, `forming` or `stopped`.
     pub(crate) role: &'static str,
-    /// Whether commands and queries are answered there.
+    /// Whether the member serves commands and queries.
     pub(crate) online: bool,
-    /// Entries that some member knew to be committed when the peers were asked for the first time, and that this one has not applied.
+    /// The number of entries that the member has not applied, out of those that any member reported
+    /// as committed in the first round.
     pub(crate) behind: u64,
-    /// Whether the member has lost its quorum in another generation than the one that is online.
+    /// Whether the member has lost quorum in a generation other than the one that is online.
     pub(crate) stranded: bool,
     /// The conflict between generations that this member reports.
     pub(crate) conflict: Option<Conflict>,
@@ -189,7 +193,7 @@ impl From<&Unavailable> for Reason {
     }
 }
 
-/// The names behind ids: those that the user gives, and else those that peers tell.
+/// The names of tags and streams. Names from the user take precedence over those that peers report.
 pub(super) struct Names {
     tags: BTreeMap<Tag, String>,
     streams: BTreeMap<StreamId, String>,
@@ -268,7 +272,7 @@ impl Report {
         let silent = self.peers.iter().filter(|peer| !peer.answers);
         let silent = silent.map(|peer| {
             let (id, seconds) = (peer.id.short(), peer.silent_ms / 1_000);
-            format!("peer {id} does not answer; it last announced itself {seconds} s ago")
+            format!("peer {id} is not responding; it last announced itself {seconds} s ago")
         });
         let streams = self.streams.iter().flat_map(|stream| {
             stream.unread.iter().map(|unread| {
@@ -283,14 +287,15 @@ impl Report {
 
     pub(crate) fn to_json(&self) -> String {
         let mut text = serde_json::to_string_pretty(self)
-            .expect("ids and numbers can always be written as JSON");
+            .expect("ids and numbers always serialize as JSON");
         text.push('\n');
         text
     }
 }
 
 impl Group {
-    /// Takes note of voters that do not answer, where the others are no majority and none of them goes on. Members take longer to be sure of it.
+    /// Marks the quorum as lost if no member is online and the responsive voters are not a
+    /// majority. The members take longer to detect this.
     fn miss(&mut self, answers: impl Fn(&PeerId) -> bool) {
         let missing = self.voters.iter().filter(|voter| !answers(voter));
         let missing: Vec<PeerId> = missing.copied().collect();
@@ -346,10 +351,11 @@ fn groups(answers: &Answers<'_>) -> Vec<Group> {
         }
     }
     let group = |(id, members): (GroupId, Vec<(PeerId, &GroupReport)>)| {
-        // A member that is cut off knows less than those that go on.
+        // A partitioned member knows less than those that are still online.
         let knows = |it: &GroupReport| (it.is_online, it.missing.is_none(), it.term, it.committed);
         let (_, latest) = members.iter().max_by_key(|(_, it)| knows(it))?;
-        // Members are asked one after the other: only what was committed before that can be missing.
+        // Members are not sampled at the same instant, so only entries committed before this round
+        // count as missing.
         let before = answers.first.values().flat_map(|it| &it.groups);
         let before = before.filter(|it| it.group == id);
         let before = before.map(|it| it.committed.0).max().unwrap_or(0);
@@ -420,7 +426,7 @@ fn streams(answers: &Answers<'_>, names: &Names) -> Vec<Stream> {
             let since = produced.iter().filter_map(|(peer, now)| {
                 let mut before = answers.first.get(peer)?.streams.iter();
                 let before = before.find(|it| it.stream == id && it.is_produced);
-                // One that was started meanwhile has begun at nothing.
+                // A producer that started between the rounds started from zero.
                 Some(count(now).saturating_sub(before.map_or(0, count)))
             });
             since.sum::<u64>() as f64 / answers.apart.as_secs_f64().max(0.001)
@@ -474,7 +480,7 @@ fn functions(answers: &Answers<'_>) -> Vec<Function> {
             let before = answers.first.get(peer).map(|it| it.functions.iter());
             let mut before = before.into_iter().flatten();
             let before = before.find(|it| it.function == id && it.is_served);
-            // One that was started meanwhile has begun at nothing.
+            // A handler that started between the rounds started from zero.
             let (calls, time) = before.map_or((0, Duration::ZERO), |it| (it.calls, it.time));
             let calls = now.calls.saturating_sub(calls);
             (calls, now.time.saturating_sub(time))

@@ -1,4 +1,4 @@
-//! `smalti top`: shows again and again how a network stands.
+//! `smalti top`, which shows the live status of a network in the terminal.
 
 mod view;
 
@@ -15,10 +15,10 @@ use crate::Failure;
 use crate::args::ObserverArguments;
 use crate::observer::{Observer, Report, observe};
 
-/// How often peers are asked.
+/// The interval at which peers are inspected.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs until the user leaves. Gives whether all was well then.
+/// Runs until the user quits, and returns whether the last report had no problems.
 pub(crate) async fn run(arguments: ObserverArguments) -> Result<bool, Failure> {
     let network = arguments.common.network.clone();
     let shown = observe(arguments, None, async |observer| {
@@ -31,17 +31,17 @@ pub(crate) async fn run(arguments: ObserverArguments) -> Result<bool, Failure> {
     shown.await
 }
 
-/// Looks at the network again and again.
+/// Inspects the network periodically and sends the reports.
 async fn look(observer: &mut Observer, reports: &mpsc::Sender<Report>) -> Infallible {
     loop {
         let report = observer.observe().await;
-        // The task that shows them ends this, too.
+        // If the receiver is gone, this future is about to be dropped as well.
         let _ = reports.send(report).await;
         observer.sleep(INTERVAL).await;
     }
 }
 
-/// Gives the terminal back when it is dropped, whatever has ended its use.
+/// Restores the terminal when dropped, on every exit path.
 struct Restore;
 
 impl Drop for Restore {
@@ -50,12 +50,12 @@ impl Drop for Restore {
     }
 }
 
-/// Has the terminal until the user leaves.
+/// Runs the terminal UI until the user quits.
 async fn show(network: String, mut reports: mpsc::Receiver<Report>) -> io::Result<bool> {
     let (sender, mut events) = mpsc::channel(16);
     let mut terminal = ratatui::try_init()?;
     let _restore = Restore;
-    // It reads until the process ends: no read of a terminal can be given up.
+    // A terminal read cannot be cancelled, so this thread runs until the process exits.
     std::thread::spawn(move || while sender.blocking_send(event::read()).is_ok() {});
     let mut view = View::new(network);
     loop {
@@ -63,12 +63,12 @@ async fn show(network: String, mut reports: mpsc::Receiver<Report>) -> io::Resul
         let event = select! {
             event = events.recv() => event.unwrap_or_else(|| Err(io::ErrorKind::BrokenPipe.into())),
             report = reports.recv() => {
-                // None comes any more only where all ends.
+                // The channel closes only when the command is exiting.
                 report.into_iter().for_each(|it| view.show(it));
                 continue;
             },
         };
-        // Another event is such as another size: it is drawn anew.
+        // Other events, such as a resize, only cause a redraw.
         if let Event::Key(key) = event?
             && key.kind != KeyEventKind::Release
             && view.press(key) == Next::Leave

@@ -1,4 +1,4 @@
-//! What `top` shows, and what keys change of it.
+//! The display of `smalti top` and its key bindings.
 
 use ratatui::Frame;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
@@ -13,17 +13,17 @@ use crate::inspect::table::{
 };
 use crate::observer::Report;
 
-/// Lines for problems. Further ones are counted.
+/// The maximum number of lines for problems. Further problems are only counted.
 const PROBLEMS_MAX: usize = 4;
 
-/// What comes after a key.
+/// The action to take after a key press.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Next {
     GoOn,
     Leave,
 }
 
-/// What the table has a row for.
+/// The kind of item that the table lists.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Subject {
     Groups,
@@ -32,17 +32,17 @@ enum Subject {
     Peers,
 }
 
-/// See the module.
+/// The state of the display.
 pub(super) struct View {
     network: String,
     report: Option<Report>,
     subject: Subject,
-    /// The column that rows are sorted by, if it is not the first, and whether the highest comes first.
+    /// The index of the sort column, and whether the order is descending.
     sort: (usize, bool),
-    /// Rows that lack this text are not shown.
+    /// The text that a row must contain to be shown.
     filter: String,
     is_typing: bool,
-    /// Only rows that begin with this cell are shown.
+    /// If set, only rows whose first cell equals this value are shown.
     followed: Option<String>,
     selected: TableState,
 }
@@ -65,7 +65,7 @@ impl View {
         self.report = Some(report);
     }
 
-    /// Whether nothing is known to be wrong.
+    /// Returns whether the latest report, if any, has no problems.
     pub(super) fn is_well(&self) -> bool {
         let report = self.report.as_ref();
         report.is_none_or(|report| report.problems.is_empty())
@@ -133,7 +133,7 @@ impl View {
         }
     }
 
-    /// The rows that are shown, in their order.
+    /// Returns the visible rows in display order.
     fn rows(&self) -> Vec<Vec<String>> {
         let Some(report) = &self.report else {
             return Vec::new();
@@ -163,7 +163,8 @@ impl View {
         let has_text = |row: &[String]| row.iter().any(|cell| cell.contains(&self.filter));
         rows.retain(|row| is_followed(row) && has_text(row));
         let (column, is_reversed) = self.sort;
-        // Ids may have digits alone by chance.
+        // The first column is never sorted numerically, because an id may consist only of decimal
+        // digits.
         let is_measured = column > 0 && rows.iter().all(|row| number(&row[column]).is_some());
         rows.sort_by(|one, other| {
             let (one, other) = (&one[column], &other[column]);
@@ -201,7 +202,7 @@ impl View {
 
     fn title(&self) -> Line<'_> {
         let Some(report) = &self.report else {
-            return Line::from(format!("smalti top  {}  looking ..", self.network));
+            return Line::from(format!("smalti top  {}  loading...", self.network));
         };
         let peers = match report.peers.len() {
             1 => "1 peer".to_owned(),
@@ -215,7 +216,7 @@ impl View {
             title.push_str(&format!("  with '{}'", self.filter));
         }
         match report.problems.len() {
-            0 => Line::from(vec![title.bold(), "  all is well".fg(Color::Green)]),
+            0 => Line::from(vec![title.bold(), "  no problems".fg(Color::Green)]),
             1 => Line::from(vec![title.bold(), "  1 problem".fg(Color::Red)]),
             count => Line::from(vec![
                 title.bold(),
@@ -244,7 +245,7 @@ impl View {
             let cells = rows.iter().map(|row| row[column].chars().count());
             cells.chain([columns[column].len()]).max().unwrap_or(0) as u16
         };
-        // The last column has what is left.
+        // The last column takes the remaining width.
         let last = columns.len() - 1;
         let widths: Vec<Constraint> = (0..last)
             .map(|column| Constraint::Length(width(column)))
@@ -267,7 +268,8 @@ impl View {
     }
 }
 
-/// What a cell measures, in thousandths; what is not known is the least. `None` where it is no number.
+/// Parses a cell as a number or duration, multiplied by 1,000. An unknown value (`-`) is zero.
+/// Returns `None` if the cell is not numeric.
 fn number(cell: &str) -> Option<u64> {
     if cell == "-" {
         return Some(0);
@@ -359,7 +361,7 @@ mod tests {
     fn rows_are_sorted_filtered_and_followed() {
         let mut view = view(&[("b", 10), ("a", 9), ("ab", 100)]);
         assert_eq!(names(&view), ["a", "ab", "b"]);
-        // By BEHIND, as numbers; then the highest first.
+        // Sort numerically by `BEHIND`, and then reverse the order.
         press(&mut view, "ooooo");
         assert_eq!(names(&view), ["a", "b", "ab"]);
         press(&mut view, "r");

@@ -1,4 +1,4 @@
-//! The `smalti` command, as real processes on loopback.
+//! Runs the `smalti` command as real processes on loopback.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::io::{BufRead, BufReader, Read};
@@ -11,7 +11,7 @@ use smalti::discovery::{Config, Event, PeerAddr};
 use smalti::groups::Storage;
 use smalti::{Network, PeerId, SecretKey, StoreId};
 
-/// The command with nothing in its environment that would configure it.
+/// Returns the command with all inherited `SMALTI_*` variables removed.
 pub(crate) fn smalti(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_smalti"));
     for (name, _) in std::env::vars() {
@@ -24,7 +24,8 @@ pub(crate) fn smalti(arguments: &[&str]) -> Command {
     command
 }
 
-/// A `smalti` command that prints a line and runs on, such as a node with its address; killed when dropped.
+/// A long-running `smalti` process and the first line that it printed, such as a node's address.
+/// The process is killed on drop.
 pub(crate) struct Node {
     process: Child,
     pub(crate) line: String,
@@ -67,7 +68,7 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // It may have ended already.
+        // The process may have exited already.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
@@ -123,7 +124,7 @@ fn an_inspection_prints_a_table_with_the_names_that_nodes_tell() {
     for tag in ["red", "blue", "green"] {
         assert!(lines[1].contains(tag), "{table}");
     }
-    assert_eq!(lines[2..], ["1 peer", "", "all is well"]);
+    assert_eq!(lines[2..], ["1 peer", "", "no problems"]);
     assert_eq!(text(&output.stderr), "");
 }
 
@@ -255,7 +256,7 @@ async fn an_operator_hands_over_the_leadership_of_a_group() {
     };
     let group = nodes[0].groups().joined()[0].short();
     bounded(async {
-        // The others become voters in a moment.
+        // The other nodes become voters after a short delay.
         loop {
             let (code, said) = operate(&["transfer", &group, "--dry-run"]).await;
             if code == Some(0) {
@@ -303,7 +304,7 @@ async fn an_operator_hands_over_the_leadership_of_a_group() {
     })
     .await;
     let (code, said) = operate(&["skip", &group, "1@1", "--yes"]).await;
-    assert!(said.contains("has stopped on no peer"), "{said}");
+    assert!(said.contains("has not stopped on any reachable peer"), "{said}");
     assert_eq!(code, Some(1));
     for node in nodes {
         node.shutdown().await;
@@ -354,7 +355,7 @@ async fn a_signalled_node_says_good_bye_and_ends_well() {
         let id = node.address().id;
         bounded(seen(&mut events, id, true)).await;
         node.signal(signal);
-        // Without a tombstone the entry would stay for five minutes.
+        // Without a tombstone, the entry would remain for five minutes.
         bounded(seen(&mut events, id, false)).await;
         assert_eq!(node.process.wait().unwrap().code(), Some(0));
     }
@@ -363,7 +364,8 @@ async fn a_signalled_node_says_good_bye_and_ends_well() {
 
 #[test]
 fn a_node_ends_well_though_it_is_signalled_as_soon_as_it_has_printed_its_address() {
-    // A shell reads the line and sends the signal: to start `kill` would take longer than the node does.
+    // A shell reads the line and sends the signal, because spawning `kill` would be too slow to hit
+    // the race.
     let script = r#"read -r address && kill -TERM "$0""#;
     for _ in 0..10 {
         let mut command = smalti(&["node", "-n", "at once", LISTEN[0], LISTEN[1]]);
@@ -381,21 +383,21 @@ fn a_node_ends_well_though_it_is_signalled_as_soon_as_it_has_printed_its_address
     }
 }
 
-/// Waits until `peer` has come, or gone.
+/// Waits until `peer` is discovered if `comes` is set, or until it departs otherwise.
 async fn seen(events: &mut smalti::discovery::Events, peer: PeerId, comes: bool) {
     loop {
         match events.recv().await.transpose().unwrap() {
             Some(Event::PeerDiscovered(entry)) if comes && *entry.id() == peer => return,
             Some(Event::PeerDeparted(id)) if !comes && id == peer => return,
             Some(_) => {}
-            None => panic!("the watcher has ended"),
+            None => panic!("the watcher has shut down"),
         }
     }
 }
 
 pub(crate) async fn bounded(future: impl Future<Output = ()>) {
     let bounded = tokio::time::timeout(Duration::from_secs(20), future).await;
-    bounded.expect("it takes too long");
+    bounded.expect("timed out");
 }
 
 #[test]
@@ -426,7 +428,7 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        std::fs::remove_dir_all(&self.0).expect("it was made");
+        std::fs::remove_dir_all(&self.0).expect("the directory exists");
     }
 }
 
@@ -452,7 +454,7 @@ fn a_data_directory_keeps_the_nodes_id_and_belongs_to_one_node_of_one_network() 
     first.signal("-TERM");
     assert_eq!(first.process.wait().unwrap().code(), Some(0));
 
-    // Also after a process that could not say good-bye.
+    // The id also survives a process that was killed.
     for signal in ["-KILL", "-TERM"] {
         let mut command = smalti(&["node", "-n", "kept", LISTEN[0], LISTEN[1]]);
         command.env("SMALTI_DATA_DIR", directory);
@@ -491,7 +493,7 @@ fn wrong_usage_is_explained() {
         (&["inspect", "-n", "x"], "--bootstrap <ID@IP:PORT>"),
         (
             &["node", "-n", "x", "-b", "127.0.0.1:1"],
-            "give the network a secret",
+            "set a network secret",
         ),
         (
             &["node", "-n", "x", "-b", &format!("{id}@host")],
@@ -526,7 +528,7 @@ fn an_inspection_that_finds_nobody_says_so() {
     let output = inspect(&["-n", "nobody", "-b", &nobody, "--timeout", "0.2"]);
     let error = text(&output.stderr);
     assert_eq!(output.status.code(), Some(2), "{error}");
-    assert!(error.contains("nobody answers there"), "{error}");
+    assert!(error.contains("no response from this address"), "{error}");
 }
 
 #[test]
@@ -545,15 +547,15 @@ fn an_inspection_says_why_it_was_not_let_in() {
     let refused: [(&[&str], &str); 3] = [
         (
             &["-n", "outside", "-b", &node.line, "--network-secret", "s"],
-            "does not let this node in",
+            "did not admit this node",
         ),
         (
             &["-n", "inside", "-b", &node.line],
-            "does not let this node in",
+            "did not admit this node",
         ),
         (
             &["-n", "inside", "-b", &other, "--network-secret", "s"],
-            "another node answers there",
+            "a different node is listening",
         ),
     ];
     for (arguments, expected) in refused {
@@ -595,7 +597,7 @@ fn a_secret_vouches_for_who_answers_at_an_address() {
     let refused = inspect(&other);
     let error = text(&refused.stderr);
     assert_eq!(refused.status.code(), Some(2), "{error}");
-    assert!(error.contains("does not let this node in"), "{error}");
+    assert!(error.contains("did not admit this node"), "{error}");
 }
 
 #[test]
@@ -667,7 +669,7 @@ fn tokens_are_issued_and_shown() {
     let (_, token) = said(&issue);
     let (code, shown) = said(&["show", token.trim(), "--key", &public]);
     assert_eq!(code, Some(0), "{shown}");
-    assert!(shown.contains("shop") && shown.contains(&node) && shown.contains("has signed it"));
+    assert!(shown.contains("shop") && shown.contains(&node) && shown.contains("signature is valid"));
     let other = file("other");
     let (_, key) = said(&["key"]);
     std::fs::write(&other, &key).unwrap();

@@ -1,4 +1,4 @@
-//! `smalti dashboard`, as a browser asks it.
+//! Sends HTTP requests to `smalti dashboard`.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -6,17 +6,17 @@ use std::net::TcpStream;
 use crate::command::{LISTEN, Node, smalti};
 
 fn request(address: &str, host: &str, path: &str) -> String {
-    let mut stream = TcpStream::connect(address).expect("it listens");
+    let mut stream = TcpStream::connect(address).expect("the dashboard is listening");
     let request = format!("GET {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).expect("it reads");
+    stream.write_all(request.as_bytes()).expect("the request is sent");
     let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("it answers");
+    stream.read_to_string(&mut answer).expect("the dashboard responds");
     answer
 }
 
 fn get(address: &str, path: &str) -> String {
     let answer = request(address, address, path);
-    let (head, text) = answer.split_once("\r\n\r\n").expect("there is a head");
+    let (head, text) = answer.split_once("\r\n\r\n").expect("the response has headers");
     assert!(head.starts_with("HTTP/1.1 200 "), "{head}");
     text.to_owned()
 }
@@ -31,7 +31,7 @@ fn the_page_needs_nothing_from_elsewhere_and_the_state_has_all_nodes() {
     let page = get(address, "/");
     let elsewhere =
         page.matches("://").count() - page.matches("http://www.w3.org/2000/svg").count();
-    assert_eq!(elsewhere, 0, "the page names another address");
+    assert_eq!(elsewhere, 0, "the page references an external URL");
     let state: serde_json::Value = serde_json::from_str(&get(address, "/state")).expect("JSON");
     assert_eq!(state["name"], "drawn");
     assert_eq!(state["peers"][0]["tags"][0], "corn");

@@ -19,14 +19,14 @@ fn what_happens_in_the_network_is_seen_at_once() {
     let command = pty_process::blocking::Command::new(env!("CARGO_BIN_EXE_smalti"));
     let command = command.args(["top", "-n", "shown", "-b", &first.line]);
     let mut top = InTerminal::start(command.args(LISTEN));
-    top.sees(&["shown  2 peers  all is well", "GROUP"], &[]);
+    top.sees(&["shown  2 peers  no problems", "GROUP"], &[]);
     top.type_in("p");
     top.sees(&["ADDRESS", "red", "blue", &second.line[..10]], &["GROUP"]);
     top.type_in("/red\r");
     top.sees(&["with 'red'", &first.line[..10]], &[&second.line[..10]]);
     let id = second.line[..10].to_owned();
     drop(second);
-    top.sees(&["1 problem", &format!("peer {id} does not answer")], &[]);
+    top.sees(&["1 problem", &format!("peer {id} is not responding")], &[]);
     top.type_in("q");
     assert_eq!(top.ends().code(), Some(1));
 }

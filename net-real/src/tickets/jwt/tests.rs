@@ -50,7 +50,7 @@ fn a_token_lets_in_the_node_that_it_was_issued_for_until_it_expires() {
         assert!(stolen.unwrap_err().contains("another node"));
         let another_key = jwt(&SigningKey::generate(algorithm));
         let forged = judge(&another_key, &ticket.data, node(), at(1_001));
-        assert!(forged.unwrap_err().contains("no key"));
+        assert!(forged.unwrap_err().contains("from a trusted key"));
     }
 }
 
@@ -103,7 +103,7 @@ fn each_rule_refuses_with_its_own_reason() {
     assert!(judge(&elsewhere, &ticket.data, node(), at(1_001)).is_err());
 }
 
-/// A token with this header and these claims, signed by `sign`.
+/// Returns a token with the given header and claims, signed by `sign`.
 fn made(header: &str, claims: &str, sign: impl Fn(&[u8]) -> Vec<u8>) -> Vec<u8> {
     let [header, claims] = [header, claims].map(|json| URL_SAFE_NO_PAD.encode(json));
     let signed = format!("{header}.{claims}");
@@ -119,23 +119,23 @@ fn the_key_decides_how_a_token_is_signed() {
     let is_taken = |token: &[u8]| judge(&jwt, token, node(), at(1));
     let good = made(r#"{"alg":"ES256"}"#, &claims, |it| key.sign(it));
     assert_eq!(is_taken(&good), Ok(Expiration::Never));
-    // Not signed, whatever the spelling.
+    // Unsigned tokens are rejected, however `none` is spelled.
     for none in ["none", "None", ""] {
         let header = format!(r#"{{"alg":"{none}"}}"#);
         assert!(is_taken(&made(&header, &claims, |_| Vec::new())).is_err());
     }
-    // Signed with the public key, as if that were a secret.
+    // The token uses the public key as an HMAC secret.
     let public = key.verifying_key().to_pem().unwrap();
     let secret = SigningKey::hs256(public.as_bytes()).unwrap();
     assert!(is_taken(&made(r#"{"alg":"HS256"}"#, &claims, |it| secret.sign(it))).is_err());
-    // With an extension that nobody here understands.
+    // The token requires an unsupported extension.
     let critical = made(
         r#"{"alg":"ES256","crit":["b64"],"b64":false}"#,
         &claims,
         |it| key.sign(it),
     );
     assert!(is_taken(&critical).unwrap_err().contains("`crit`"));
-    // A key of the application's own never takes what says that it is not signed.
+    // Even a custom key never accepts the algorithm `none`.
     let careless = Jwt::with_key(VerifyingKey::custom("none", |_, _| true)).allow_non_expiring();
     let unsigned = made(r#"{"alg":"none"}"#, &claims, |_| Vec::new());
     assert!(judge(&careless, &unsigned, node(), at(1)).is_err());
@@ -148,7 +148,7 @@ fn tokens_that_name_nobody_are_taken_only_where_that_is_allowed() {
     let token = made(r#"{"alg":"EdDSA"}"#, r#"{"sub":"svc"}"#, |it| key.sign(it));
     assert!(judge(&jwt(), &token, node(), at(1)).is_err());
     assert!(judge(&jwt().allow_unbound(), &token, node(), at(1)).is_ok());
-    // One that names another node is that one's all the same.
+    // A token that is bound to another node is still rejected.
     let other = SecretKey::from("other").peer_id();
     for claims in [
         r#"{"sub":"svc","cnf":{"kid":"00"}}"#.to_owned(),
@@ -185,7 +185,7 @@ fn hex(text: &str) -> Vec<u8> {
     digits.map(byte).collect()
 }
 
-/// RFC 7515, appendix A.1 and A.3, and RFC 8037, appendix A.4.
+/// Uses the examples in RFC 7515, appendices A.1 and A.3, and RFC 8037, appendix A.4.
 #[test]
 fn the_examples_of_the_standards_are_checked_rightly() {
     let decode = |text: &str| URL_SAFE_NO_PAD.decode(text).unwrap();

@@ -1,4 +1,4 @@
-//! The ticket: a quote, and what proves it.
+//! The contents of a TDX ticket, which are a quote and its collateral.
 
 use bytes::Bytes;
 use dcap_qvl::QuoteCollateralV3;
@@ -6,13 +6,13 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, NetworkId, PeerId};
 use smalti_base::time::WallTime;
 
-/// What a node shows.
+/// The attestation evidence that a node presents.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Evidence {
-    /// When the quote was made, by the clock of the trust domain.
+    /// The time at which the quote was generated, according to the trust domain's clock.
     pub(super) made_at: WallTime,
     pub(super) quote: Bytes,
-    /// Intel's signed statements about the machine, as JSON.
+    /// Intel's signed collateral for the machine, as JSON.
     collateral: String,
 }
 
@@ -34,7 +34,8 @@ impl Evidence {
     }
 }
 
-/// What a quote for this node has in it. It binds the quote to the key that the node proves on each connection, so that nobody else can use it.
+/// Returns the report data for a node's quote. It binds the quote to the key that the node proves
+/// on each connection, so that no other node can use the quote.
 pub(super) fn report_data(peer: &PeerId, network: &NetworkId, made_at: WallTime) -> [u8; 64] {
     let time = made_at.as_micros().to_le_bytes();
     let parts = [&peer.as_bytes()[..], network.as_bytes(), &time];

@@ -1,17 +1,26 @@
-//! Digests of what was loaded into a trust domain.
+//! Measurements of the software loaded into a trust domain.
 
 use std::fmt;
 use std::str::FromStr;
 
 use dcap_qvl::quote::TDReport10;
 
-/// A SHA-384 digest of what was loaded into a trust domain, written as 96 hexadecimal digits.
+/// A SHA-384 digest of software loaded into a trust domain, written as 96 hexadecimal digits.
+///
+/// # Examples
+/// ```
+/// use smalti::tickets::tdx::Measurement;
+///
+/// let measurement: Measurement = "ab".repeat(48).parse()?;
+/// assert_eq!(measurement, Measurement([0xab; 48]));
+/// # Ok::<(), smalti::tickets::tdx::ParseMeasurementError>(())
+/// ```
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Measurement(pub [u8; 48]);
 
-/// A text that is no measurement.
+/// An error returned if a string is not a valid [`Measurement`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a measurement has 96 hexadecimal digits")]
+#[error("a measurement must have 96 hexadecimal digits")]
 pub struct ParseMeasurementError;
 
 impl FromStr for Measurement {
@@ -42,18 +51,18 @@ impl fmt::Debug for Measurement {
     }
 }
 
-/// The places in which a trust domain keeps its measurements.
+/// A measurement register of a trust domain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Register {
-    /// The firmware, as it was loaded (MRTD).
+    /// The initial firmware image (MRTD).
     Mrtd,
     /// The firmware's configuration (RTMR0).
     Rtmr0,
-    /// The boot loader, or the kernel where there is none (RTMR1).
+    /// The boot loader, or the kernel if there is no boot loader (RTMR1).
     Rtmr1,
     /// The kernel's command line and the initial file system (RTMR2).
     Rtmr2,
-    /// Whatever the running system has added (RTMR3).
+    /// Measurements added by the running system (RTMR3).
     Rtmr3,
 }
 
@@ -74,7 +83,7 @@ impl fmt::Display for Register {
 pub struct Measurements([Measurement; 5]);
 
 impl Measurements {
-    /// These, in the order of [`Register`].
+    /// Creates the measurements from values in the order of [`Register`].
     #[must_use]
     pub const fn new(registers: [Measurement; 5]) -> Self {
         Self(registers)
@@ -90,7 +99,7 @@ impl Measurements {
         ])
     }
 
-    /// That of one register.
+    /// Returns the value of one register.
     #[must_use]
     pub const fn get(&self, register: Register) -> Measurement {
         self.0[register as usize]

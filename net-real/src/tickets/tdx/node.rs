@@ -1,4 +1,4 @@
-//! Gives a node the ticket of the trust domain that it runs in.
+//! Obtains and renews the TDX ticket of the local node.
 
 use std::io;
 
@@ -14,17 +14,29 @@ use super::measurement::Measurements;
 use super::platform::{Platform, platform};
 use super::rules::{Tcb, Tdx};
 
-/// Quotes are made anew after two thirds of this, unless another time is set.
+/// The default lifetime of a ticket. The quote is renewed after two thirds of it.
 const LIFETIME: Duration = Duration::from_secs(24 * 3_600);
-/// The same where Intel's statements do not prove the quote: newer ones may come.
+/// The maximum lifetime of a ticket whose quote fails verification. It is short because newer
+/// collateral may become available.
 const LIFETIME_UNPROVED: Duration = Duration::from_secs(3_600);
 
-/// However long a machine has been out of date.
+/// A grace period that accepts a machine regardless of how long it has been out of date.
 const ANY_AGE: Duration = Duration::from_secs(100 * 365 * 24 * 3_600);
 
-/// A node that may run in a trust domain.
+/// An extension trait that adds TDX attestation to [`Network`].
+///
+/// # Examples
+/// ```no_run
+/// use smalti::tickets::tdx::TdxNode;
+///
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// if network.tdx().available() {
+///     network.tdx().install_own_ticket().await?;
+/// }
+/// # Ok(()) }
+/// ```
 pub trait TdxNode {
-    /// What the node can do with the trust domain that it runs in.
+    /// Returns a handle for attesting this node.
     fn tdx(&self) -> TdxHandle;
 }
 
@@ -39,7 +51,7 @@ impl TdxNode for Network {
     }
 }
 
-/// See [`TdxNode::tdx`].
+/// A handle for attesting a node, returned by [`TdxNode::tdx`].
 #[must_use]
 pub struct TdxHandle {
     network: Network,
@@ -54,41 +66,49 @@ impl std::fmt::Debug for TdxHandle {
     }
 }
 
-/// A node gets no ticket.
+/// An error returned by [`TdxHandle::install_own_ticket`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TdxError {
-    /// The key may be known outside of the trust domain.
+    /// The node's key was not generated at this startup, so it may be known outside the trust
+    /// domain.
     #[error(
-        "the node's key was not made in this trust domain, so that whoever else has it could pose as the node: let it draw a new one, or say \
-         allow_stored_key where only the trust domain can read the key"
+        "the node's key was not generated in this trust domain, so another holder of the key \
+         could impersonate the node; let the node generate a new key, or call allow_stored_key \
+         if only the trust domain can read the key"
     )]
     StoredKey,
-    /// There is no quote, or no collateral.
+    /// The quote or its collateral could not be obtained.
     #[error(transparent)]
     Renewal(#[from] RenewalError),
 }
 
 impl TdxHandle {
-    /// Takes another platform than that of the process.
+    /// Uses `platform` instead of the process-wide platform.
     pub fn on(mut self, platform: Platform) -> Self {
         self.platform = platform;
         self
     }
 
-    /// Also gives a ticket to a node whose key was not drawn at this start. Call this only if nobody outside the trust domain can read the key, for example because it is on a disk that is sealed to the trust domain.
+    /// Allows a ticket for a node whose key was not generated at this startup.
+    ///
+    /// Call this only if the key cannot be read outside the trust domain, for example because it is
+    /// on a disk that is sealed to the trust domain.
     pub const fn allow_stored_key(mut self) -> Self {
         self.takes_stored_key = true;
         self
     }
 
-    /// Has a new quote made after two thirds of this, and before Intel's statements expire. Default: 24 h. Choose no more than peers [allow](Tdx::with_max_age).
+    /// Sets the lifetime of the ticket. The default is 24 hours.
+    ///
+    /// The quote is renewed after two thirds of the lifetime, and before its collateral expires.
+    /// The lifetime should not exceed the peers' [maximum age](Tdx::with_max_age).
     pub const fn with_lifetime(mut self, lifetime: Duration) -> Self {
         self.lifetime = lifetime;
         self
     }
 
-    /// Whether the process runs in a trust domain that makes quotes.
+    /// Returns whether this process runs in a trust domain that can generate quotes.
     #[must_use]
     pub fn available(&self) -> bool {
         self.platform.quoter.quote(&[0; 64]).is_ok()
@@ -113,10 +133,28 @@ impl TdxHandle {
         measurements_on(&self.platform)
     }
 
-    /// Has a quote made for this node and shows it to peers that ask for one, and others before it expires.
+    /// Generates a quote for this node, presents it to peers that require one, and renews it before
+    /// it expires.
     ///
     /// # Errors
-    /// [`TdxError`].
+    /// Returns [`TdxError::StoredKey`] if the node's key was not generated at this startup and
+    /// [`allow_stored_key`](Self::allow_stored_key) was not called. Returns [`TdxError::Renewal`]
+    /// if the first ticket cannot be obtained or added.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, no ticket is added and no renewal is scheduled.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use std::time::Duration;
+    ///
+    /// use smalti::tickets::tdx::TdxNode;
+    ///
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// let tdx = network.tdx().with_lifetime(Duration::from_secs(3_600));
+    /// tdx.install_own_ticket().await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn install_own_ticket(self) -> Result<(), TdxError> {
         if !self.network.local().has_fresh_key() && !self.takes_stored_key {
             return Err(TdxError::StoredKey);
@@ -162,7 +200,7 @@ fn attest(
     Ok(Ticket::new(Tdx::CLASS, data).expiring_at(expires))
 }
 
-/// The measurements of the trust domain that this process runs in.
+/// Returns the measurements of the trust domain in which this process runs.
 pub(super) fn own_measurements() -> io::Result<Measurements> {
     measurements_on(platform())
 }
@@ -171,6 +209,6 @@ pub(super) fn measurements_on(platform: &Platform) -> io::Result<Measurements> {
     let quote = platform.quoter.quote(&[0; 64])?;
     let quote = Quote::parse(&quote).map_err(|error| io::Error::other(error.to_string()))?;
     let report = quote.report.as_td10();
-    let report = report.ok_or_else(|| io::Error::other("the quote is not of a trust domain"))?;
+    let report = report.ok_or_else(|| io::Error::other("the quote is not a TDX quote"))?;
     Ok(Measurements::of(report))
 }

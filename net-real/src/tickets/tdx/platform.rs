@@ -1,4 +1,4 @@
-//! What makes quotes.
+//! Sources of TDX quotes.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -8,32 +8,43 @@ use dcap_qvl::QuoteCollateralV3;
 
 use crate::quic_runtime::random_bytes;
 
-/// Where Linux makes quotes, from 6.7 on.
+/// The configfs directory through which Linux 6.7 and later generates quotes.
 const REPORTS: &str = "/sys/kernel/config/tsm/report";
-/// Intel's statements about this machine, unless the environment names another file.
+/// The default path of the collateral. `COLLATERAL_VARIABLE` overrides it.
 const COLLATERAL: &str = "/etc/smalti/tdx-collateral.json";
 const COLLATERAL_VARIABLE: &str = "SMALTI_TDX_COLLATERAL";
 
-/// Makes quotes of a trust domain.
+/// A source of quotes and collateral for a trust domain.
 pub trait Quoter: Send + Sync + 'static {
-    /// A quote with these bytes in it.
+    /// Generates a quote that contains `report_data`.
     ///
     /// # Errors
-    /// Where this is no trust domain, or none can be made now.
+    /// Fails if the process does not run in a trust domain, or if a quote cannot currently be
+    /// generated.
     fn quote(&self, report_data: &[u8; 64]) -> io::Result<Vec<u8>>;
 
-    /// Intel's signed statements about the machine, by which others check its quotes. They expire after 30 days, and the ticket with them.
+    /// Returns Intel's signed collateral for the machine, with which peers verify its quotes.
+    ///
+    /// Collateral expires after 30 days, and the ticket expires with it.
     ///
     /// # Errors
-    /// Where they cannot be had.
+    /// Fails if the collateral cannot be obtained.
     fn collateral(&self) -> io::Result<QuoteCollateralV3>;
 }
 
-/// Makes quotes, and says whose keys are trusted.
+/// A source of quotes, together with the root certificate that is trusted to verify quotes.
+///
+/// # Examples
+/// ```no_run
+/// use smalti::tickets::tdx::{Platform, TrustedServices, use_platform};
+///
+/// let quoter = TrustedServices::with_collateral("/run/collateral.json");
+/// assert!(use_platform(Platform::new(quoter)));
+/// ```
 #[derive(Clone)]
 pub struct Platform {
     pub(super) quoter: Arc<dyn Quoter>,
-    /// The root certificate of those that vouch for machines; `None`: Intel's.
+    /// The trusted root certificate, or `None` for Intel's.
     pub(super) root: Option<Arc<[u8]>>,
 }
 
@@ -44,7 +55,7 @@ impl std::fmt::Debug for Platform {
 }
 
 impl Platform {
-    /// Quotes by `quoter`, checked by Intel's keys.
+    /// Creates a platform that obtains quotes from `quoter` and trusts Intel's root certificate.
     pub fn new(quoter: impl Quoter) -> Self {
         let quoter = Arc::new(quoter);
         Self { quoter, root: None }
@@ -53,20 +64,23 @@ impl Platform {
 
 static PLATFORM: OnceLock<Platform> = OnceLock::new();
 
-/// Takes this platform for the whole process in the place of Linux's [`TrustedServices`]. Gives whether that was possible: it is too late once a platform was used.
+/// Sets the process-wide platform, which defaults to Linux's [`TrustedServices`].
+///
+/// Returns `false` and has no effect if a platform has already been set or used.
 pub fn use_platform(platform: Platform) -> bool {
     PLATFORM.set(platform).is_ok()
 }
 
-/// That of the process.
+/// Returns the process-wide platform.
 pub(super) fn platform() -> &'static Platform {
     PLATFORM.get_or_init(|| Platform::new(TrustedServices::default()))
 }
 
-/// The interface of Linux for quotes: `configfs-tsm`, which takes root.
+/// A quoter that uses the Linux `configfs-tsm` interface, which requires root privileges.
 ///
-/// The collateral is read from a file as JSON, by default `/etc/smalti/tdx-collateral.json`, or that which `SMALTI_TDX_COLLATERAL` names. Renew the file before it expires, every
-/// two weeks for instance; any tool for Intel's provisioning service (PCS) gets it.
+/// The collateral is read from a JSON file. Its path is the value of `SMALTI_TDX_COLLATERAL`, or
+/// `/etc/smalti/tdx-collateral.json` by default. Refresh the file before it expires, for example
+/// every two weeks, using any client for Intel's Provisioning Certification Service (PCS).
 #[derive(Clone, Debug)]
 pub struct TrustedServices {
     collateral: PathBuf,
@@ -82,7 +96,7 @@ impl Default for TrustedServices {
 }
 
 impl TrustedServices {
-    /// With the collateral in this file.
+    /// Creates a quoter that reads the collateral from `file`.
     pub fn with_collateral(file: impl Into<PathBuf>) -> Self {
         Self {
             collateral: file.into(),
@@ -92,7 +106,7 @@ impl TrustedServices {
 
 impl Quoter for TrustedServices {
     fn quote(&self, report_data: &[u8; 64]) -> io::Result<Vec<u8>> {
-        // A folder of its own, so that no other process writes between the two steps.
+        // Use a unique directory, so that no other process writes between the write and the read.
         let random: [u8; 32] = random_bytes();
         let random = random
             .iter()

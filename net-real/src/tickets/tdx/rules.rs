@@ -1,4 +1,4 @@
-//! Says which trust domains let a node in.
+//! Validates TDX tickets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -16,15 +16,30 @@ use super::measurement::{Measurement, Measurements, Register};
 use super::node::own_measurements;
 use super::platform::{Platform, platform};
 
-/// The clocks of a trust domain and of whoever checks it may differ by so much.
+/// The maximum clock skew between a trust domain and a validator.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(60);
 
-/// Quotes of machines that are out of date are judged so often.
+/// The interval at which quotes from out-of-date machines are validated again.
 const JUDGED_EVERY: Duration = Duration::from_secs(3_600);
 
-/// The trust domains that let a node in: of a genuine and current machine, not open to debuggers, with the measurements that are required.
+/// A ticket validator for Intel TDX quotes.
 ///
-/// Those who check quotes ask no server: the ticket has Intel's statements with it. It expires when they do.
+/// A quote is accepted if it comes from a genuine, up-to-date machine, the trust domain is not in
+/// debug mode, and it has the required measurements.
+///
+/// Validation contacts no server, because the ticket includes Intel's collateral. The ticket
+/// expires when the collateral does.
+///
+/// # Examples
+/// ```no_run
+/// use smalti::tickets::tdx::Tdx;
+///
+/// # fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// // Accepts only consumers that booted the same image as this node.
+/// let tdx = Tdx::new().require_own_mrtd().require_own_rtmr1().require_own_rtmr2();
+/// let orders = network.streams().producer::<String>().require_ticket(tdx).build()?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 #[must_use]
 pub struct Tdx {
@@ -35,29 +50,31 @@ pub struct Tdx {
     root: Option<Arc<[u8]>>,
 }
 
-/// The measurements that a trust domain must have. Others may be any.
+/// A set of required measurements. Registers without a requirement may have any value.
+///
+/// See [`Tdx::allow_variant`] for an example.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[must_use]
 pub struct Variant {
     required: BTreeMap<Register, Measurement>,
-    /// Those that must be as on this machine, which has none.
+    /// The registers that must match this node's measurements, which could not be read.
     unknown: BTreeSet<Register>,
 }
 
 impl Variant {
-    /// Whichever.
+    /// Creates a variant without requirements.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Requires this measurement in this register.
+    /// Requires `register` to contain `measurement`.
     pub fn require(mut self, register: Register, measurement: Measurement) -> Self {
         self.unknown.remove(&register);
         self.required.insert(register, measurement);
         self
     }
 
-    /// These measurements, and those of `base` for all other registers.
+    /// Returns `base` with this variant's measurements overriding its own.
     fn over(&self, base: &Self) -> Self {
         let required = self.required.iter();
         required.fold(base.clone(), |all, (register, measurement)| {
@@ -65,10 +82,10 @@ impl Variant {
         })
     }
 
-    /// The first that is another, in words.
+    /// Describes the first requirement that `measured` does not meet, if any.
     fn difference(&self, measured: &Measurements) -> Option<String> {
         if !self.unknown.is_empty() {
-            let why = "this node's own measurements are required, and it runs in no trust domain";
+            let why = "this node's own measurements are required, but it does not run in a trust domain";
             return Some(why.to_owned());
         }
         let mut required = self.required.iter();
@@ -77,7 +94,20 @@ impl Variant {
     }
 }
 
-/// How current the microcode and the firmware of a machine must be. Default: without known gaps.
+/// The policy for a machine's trusted computing base (TCB), which is its microcode and firmware.
+///
+/// By default, the machine must have no known vulnerabilities.
+///
+/// # Examples
+/// ```
+/// use std::time::Duration;
+///
+/// use smalti::tickets::tdx::{Tcb, Tdx};
+///
+/// let year = Duration::from_secs(365 * 86_400);
+/// let tcb = Tcb::up_to_date().or_out_of_date_for(year).reject_advisory("INTEL-SA-00334");
+/// let tdx = Tdx::new().with_tcb(tcb);
+/// ```
 #[derive(Clone, Debug, Default)]
 #[must_use]
 pub struct Tcb {
@@ -88,38 +118,45 @@ pub struct Tcb {
 }
 
 impl Tcb {
-    /// Without known gaps.
+    /// Creates a policy that accepts only machines without known vulnerabilities.
     pub fn up_to_date() -> Self {
         Self::default()
     }
 
-    /// Also accepts machines with known gaps, until `patience` after the date that Intel gives their state (`tcbDate`). That date says how recent the machine's fixes are.
-    /// It lies months before the day on which the machine became out of date, so start with a year.
+    /// Also accepts out-of-date machines, until `patience` after the date of their TCB level
+    /// (`tcbDate`).
+    ///
+    /// That date indicates how recent the machine's fixes are. It precedes the day on which the
+    /// machine became out of date by months, so start with one year.
     pub const fn or_out_of_date_for(mut self, patience: Duration) -> Self {
         self.out_of_date_for = Some(patience);
         self
     }
 
-    /// Takes machines whose known gaps are closed by their configuration or by software, which nobody can check from outside.
+    /// Also accepts machines whose known vulnerabilities require configuration or software
+    /// mitigations. A validator cannot verify that these mitigations are in place.
     pub const fn or_to_be_configured(mut self) -> Self {
         self.needs_configuration = true;
         self
     }
 
-    /// Refuses machines with this gap, such as `INTEL-SA-00334`, whatever else is allowed.
+    /// Rejects machines affected by this advisory, such as `INTEL-SA-00334`, regardless of the
+    /// other settings.
     pub fn reject_advisory(mut self, advisory: impl Into<String>) -> Self {
         self.rejected.push(advisory.into());
         self
     }
 
-    /// Refuses statements of Intel that are older than this evaluation, though they have not expired.
+    /// Rejects collateral whose TCB evaluation data number is below `number`, even if it has not
+    /// expired.
     pub const fn with_min_evaluation(mut self, number: u32) -> Self {
         self.min_evaluation = Some(number);
         self
     }
 
     fn policy(&self, now: u64) -> QuotePolicy {
-        // The machines that one can rent are of several sockets, have their keys cached by Intel, and use hyperthreads.
+        // Cloud machines have multiple sockets, have their keys cached by Intel, and use
+        // hyperthreading.
         let mut policy = QuotePolicy::strict(now)
             .allow_dynamic_platform(true)
             .allow_cached_keys(true)
@@ -151,15 +188,16 @@ impl Default for Tdx {
 }
 
 impl Tdx {
-    /// The class of tickets that are quotes.
+    /// The ticket class of TDX quotes.
     pub const CLASS: TicketClass = unique_id!("smalti.ticket.tdx");
 
-    /// Any trust domain of a current machine, whatever runs in it.
+    /// Creates a validator that accepts any trust domain on an up-to-date machine, regardless of
+    /// its measurements.
     pub fn new() -> Self {
         Self::on(platform())
     }
 
-    /// Any trust domain for whose machine this platform's root vouches.
+    /// Creates a validator like [`new`](Self::new) that trusts the root certificate of `platform`.
     pub fn on(platform: &Platform) -> Self {
         Self {
             variants: Vec::new(),
@@ -175,7 +213,7 @@ impl Tdx {
         self
     }
 
-    /// Requires this firmware.
+    /// Requires this measurement in MRTD, which identifies the firmware.
     pub fn require_mrtd(self, measurement: Measurement) -> Self {
         self.require(Register::Mrtd, measurement)
     }
@@ -215,7 +253,9 @@ impl Tdx {
         }
     }
 
-    /// Requires the firmware that this process runs on. Where it runs in no trust domain, nobody is let in.
+    /// Requires the same MRTD (firmware) as this process.
+    ///
+    /// If this process does not run in a trust domain, all peers are rejected.
     pub fn require_own_mrtd(self) -> Self {
         self.require_own(Register::Mrtd)
     }
@@ -235,28 +275,46 @@ impl Tdx {
         self.require_own(Register::Rtmr2)
     }
 
-    /// Takes trust domains with these measurements too: for a rolling change of the image. Of registers that the variant does not name the same is required as otherwise.
+    /// Also accepts trust domains with the measurements of `variant`, for example during a rolling
+    /// upgrade of the image.
+    ///
+    /// For registers that the variant does not specify, the validator's own requirements apply. If
+    /// the validator has none, a trust domain must match one of the variants.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::tdx::{Measurement, Register, Tdx, Variant};
+    ///
+    /// fn either_kernel(firmware: Measurement, old: Measurement, new: Measurement) -> Tdx {
+    ///     Tdx::new()
+    ///         .require_mrtd(firmware)
+    ///         .require_rtmr1(old)
+    ///         .allow_variant(Variant::new().require(Register::Rtmr1, new))
+    /// }
+    /// ```
     pub fn allow_variant(mut self, variant: Variant) -> Self {
         self.variants.push(variant);
         self
     }
 
-    /// How current machines must be. Default: [`Tcb::up_to_date`].
+    /// Sets the TCB policy. The default is [`Tcb::up_to_date`].
     pub fn with_tcb(mut self, tcb: Tcb) -> Self {
         self.tcb = tcb;
         self
     }
 
-    /// Takes quotes for so long after they were made. Default: until Intel's statements expire, which is 30 days at most.
+    /// Sets the maximum age of a quote.
+    ///
+    /// By default, a quote is accepted until its collateral expires, which is at most 30 days.
     pub const fn with_max_age(mut self, age: Duration) -> Self {
         self.max_age = Some(age);
         self
     }
 
-    /// What is other than in all that is allowed, in words.
+    /// Describes a mismatch if `measured` matches none of the allowed variants.
     fn difference(&self, measured: &Measurements) -> Option<String> {
         let is_open = self.own == Variant::new() && !self.variants.is_empty();
-        // Where nothing is required but by variants, it takes one of them.
+        // If only the variants have requirements, one of them must match.
         let own = (!is_open).then(|| self.own.clone());
         let variants = self.variants.iter().map(|it| it.over(&self.own));
         let allowed: Vec<Variant> = own.into_iter().chain(variants).collect();
@@ -271,7 +329,7 @@ impl Tdx {
     ) -> Result<QuoteClaims, InvalidTicket> {
         let collateral = evidence.collateral();
         let collateral = collateral
-            .map_err(|_| InvalidTicket::new("what should prove the quote cannot be read"))?;
+            .map_err(|_| InvalidTicket::new("the quote's collateral cannot be decoded"))?;
         let verifier = match &self.root {
             Some(root) => QuoteVerifier::new(root.to_vec()),
             None => QuoteVerifier::new_prod(),
@@ -280,7 +338,7 @@ impl Tdx {
         let policy = self.tcb.policy(now);
         let verified =
             verifier.verify_with_policy(&evidence.quote, collateral, now, &policy as &dyn Policy);
-        verified.map_err(|error| InvalidTicket::new(format!("the quote is not good: {error:#}")))
+        verified.map_err(|error| InvalidTicket::new(format!("quote verification failed: {error:#}")))
     }
 }
 
@@ -291,30 +349,31 @@ impl TicketValidator for Tdx {
 
     fn validate(&self, ticket: &[u8], holder: &Holder<'_>) -> Result<Expiration, InvalidTicket> {
         let evidence = wire::decode::<Evidence>(ticket);
-        let evidence = evidence.map_err(|_| InvalidTicket::new("the ticket is no quote"))?;
+        let evidence = evidence.map_err(|_| InvalidTicket::new("the ticket is not a quote"))?;
         let (now, made_at) = (holder.now(), evidence.made_at);
         if made_at > now + CLOCK_TOLERANCE {
             return Err(InvalidTicket::new(
-                "the quote is from the future: is this node's clock right?",
+                "the quote is from the future; check this node's clock",
             ));
         }
-        // Only what was verified is looked at from here on: much of a quote's bytes no signature covers.
+        // Use only the verified claims from here on, because many bytes of a quote are not covered
+        // by a signature.
         let claims = self.verify(&evidence, now)?;
         let report = claims.report.as_td10();
-        let report = report.ok_or(InvalidTicket::new("the quote is not of a trust domain"))?;
+        let report = report.ok_or(InvalidTicket::new("the quote is not a TDX quote"))?;
         if report.report_data != report_data(holder.id(), holder.network_id(), made_at) {
-            return Err(InvalidTicket::new("the quote was made for another node"));
+            return Err(InvalidTicket::new("the quote was generated for another node"));
         }
         let measured = Measurements::of(report);
         if let Some(why) = self.difference(&measured) {
             return Err(InvalidTicket::new(format!(
-                "other software runs in the trust domain: {why}"
+                "the trust domain has unexpected measurements: {why}"
             )));
         }
         let proved_for = Duration::from_secs(claims.earliest_expiration_date);
         let mut expires = WallTime::default() + proved_for;
         if claims.tcb.status == TcbStatus::OutOfDate {
-            // It is judged again then, and refused once that has lasted too long.
+            // The ticket is then validated again, and rejected once the grace period has ended.
             expires = expires.min(now + JUDGED_EVERY);
         }
         let oldest = self.max_age.map(|age| made_at + age);

@@ -1,4 +1,5 @@
-//! A platform without hardware: it makes quotes by keys of its own, for which its own root vouches. It proves nothing, and takes part in tests and demonstrations.
+//! A software TDX platform for tests and demonstrations. It signs quotes with keys certified by a
+//! self-signed root, so its quotes prove nothing.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -21,35 +22,48 @@ use time::format_description::well_known::Rfc3339;
 use super::measurement::{Measurement, Measurements, Register};
 use super::platform::{Platform, Quoter};
 
-/// So long Intel's statements are good.
+/// The lifetime of Intel's collateral.
 const STATEMENTS_FOR: Duration = Duration::from_secs(30 * 86_400);
-/// The certificate extension that says which processor a key is of (Intel's, 1.2.840.113741.1.13.1).
+/// The OID of Intel's certificate extension that identifies the CPU (1.2.840.113741.1.13.1).
 const SGX_EXTENSION: &[u64] = &[1, 2, 840, 113_741, 1, 13, 1];
-/// The same in DER, which those of its parts begin with.
+/// The DER encoding of `SGX_EXTENSION`, which is the prefix of the OIDs of its fields.
 const SGX_OID: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf8, 0x4d, 0x01, 0x0d, 0x01];
 const FMSPC: [u8; 6] = [0x50, 0x80, 0x6f, 0, 0, 0];
 const QE_VENDOR: [u8; 16] = [
     0x93, 0x9a, 0x72, 0x33, 0xf7, 0x9c, 0x4c, 0xa9, 0x94, 0x0a, 0x0d, 0xb3, 0x95, 0x7f, 0x06, 0x07,
 ];
 
-/// What is wrong with a machine, for tests of those who check its quotes.
+/// A simulated defect of a machine, for testing validators.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Defect {
-    /// Nothing.
+    /// The machine has no defect.
     #[default]
     None,
-    /// Its trust domain is open to debuggers.
+    /// The trust domain is in debug mode.
     Debug,
-    /// It lacks updates.
+    /// The machine lacks security updates.
     OutOfDate,
-    /// Its firmware is known to be broken.
+    /// The machine's TCB level has been revoked.
     TcbRevoked,
-    /// Its key was taken back.
+    /// The machine's certificate has been revoked.
     KeyRevoked,
 }
 
-/// Plays a machine with TDX, for tests and demonstrations. It signs quotes with keys of its own, so they prove nothing.
+/// A simulated TDX machine for tests and demonstrations.
+///
+/// Quotes are signed with keys certified by a self-signed root, so they prove nothing.
+///
+/// # Examples
+/// ```no_run
+/// use smalti::tickets::tdx::{Measurements, SoftwarePlatform, Tdx, TdxNode};
+///
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// let platform = SoftwarePlatform::new(Measurements::default())?.platform()?;
+/// let validator = Tdx::on(&platform);
+/// network.tdx().on(platform).install_own_ticket().await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct SoftwarePlatform {
     measurements: Measurements,
@@ -64,7 +78,7 @@ impl std::fmt::Debug for SoftwarePlatform {
     }
 }
 
-/// The keys of the machine, and of those that vouch for it.
+/// The keys of the machine and of its certificate authorities.
 struct Keys {
     root: Key,
     authority: Key,
@@ -73,7 +87,8 @@ struct Keys {
     attestation: Key,
 }
 
-/// A key in two forms: one signs certificates, the other quotes and statements.
+/// A key in two representations. `certifying` signs certificates, and `signing` signs quotes and
+/// collateral.
 struct Key {
     certifying: KeyPair,
     signing: EcdsaKeyPair,
@@ -99,7 +114,7 @@ impl Key {
         })
     }
 
-    /// A signature in the form that quotes have.
+    /// Signs `message`, returning the fixed-length signature format that quotes use.
     fn sign(&self, message: &[u8]) -> io::Result<Vec<u8>> {
         let signature = self.signing.sign(&SystemRandom::new(), message);
         Ok(signature.map_err(other)?.as_ref().to_vec())
@@ -111,19 +126,23 @@ fn other(error: impl std::fmt::Display) -> io::Error {
 }
 
 impl SoftwarePlatform {
-    /// A machine whose trust domain has these measurements. Its root is its own: no other vouches for it.
+    /// Creates a machine whose trust domain has the given measurements.
+    ///
+    /// The machine has a new root certificate, which no other platform trusts.
     ///
     /// # Errors
-    /// Where the operating system gives no randomness.
+    /// Fails if the operating system's random number generator fails.
     pub fn new(measurements: Measurements) -> io::Result<Self> {
         let keys = [(); 5].map(|()| Key::generate());
         Self::with_keys(keys, measurements)
     }
 
-    /// The machine whose keys are in this file, which is made where it is not there. Machines with the same keys vouch for each other.
+    /// Creates a machine with the keys stored in `file`, generating the file if it does not exist.
+    ///
+    /// Machines with the same keys accept each other's quotes.
     ///
     /// # Errors
-    /// Where the file cannot be read or written, or is another one.
+    /// Fails if the file cannot be read or written, or does not contain valid keys.
     pub fn stored_in(file: impl AsRef<Path>, measurements: Measurements) -> io::Result<Self> {
         match fs::read(&file) {
             Ok(bytes) => {
@@ -164,31 +183,31 @@ impl SoftwarePlatform {
         })
     }
 
-    /// The same machine, with something wrong.
+    /// Sets the machine's simulated defect.
     #[must_use]
     pub const fn with(mut self, defect: Defect) -> Self {
         self.defect = defect;
         self
     }
 
-    /// The same machine, with other software in its trust domain.
+    /// Sets the measurements of the trust domain, as if it ran other software.
     #[must_use]
     pub const fn running(mut self, measurements: Measurements) -> Self {
         self.measurements = measurements;
         self
     }
 
-    /// When the statements about it are made. Default: now, by the operating system's clock.
+    /// Sets the issue time of the collateral. The default is the current system time.
     #[must_use]
     pub const fn at(mut self, now: WallTime) -> Self {
         self.now = Some(now);
         self
     }
 
-    /// The platform of nodes that are to attest by it, and of those that are to take its quotes.
+    /// Returns a platform that generates this machine's quotes and trusts its root certificate.
     ///
     /// # Errors
-    /// Where its root certificate cannot be made.
+    /// Fails if the root certificate cannot be generated.
     pub fn platform(&self) -> io::Result<Platform> {
         let root = self.root()?.1.der().to_vec();
         Ok(Platform {
@@ -197,10 +216,11 @@ impl SoftwarePlatform {
         })
     }
 
-    /// The platform of nodes outside of the trust domain: they take its quotes, and have none.
+    /// Returns a platform for nodes outside the trust domain. It trusts this machine's root
+    /// certificate but cannot generate quotes.
     ///
     /// # Errors
-    /// As [`platform`](Self::platform).
+    /// Fails if the root certificate cannot be generated.
     pub fn outside(&self) -> io::Result<Platform> {
         let quoter = Arc::new(Outside);
         Ok(Platform {
@@ -227,7 +247,7 @@ impl SoftwarePlatform {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
         params.serial_number = Some(SerialNumber::from_slice(&[serial]));
-        // The same at each call, so that all who ask for the root get the same one.
+        // The validity period is fixed, so that every call produces the same root.
         params.not_before = OffsetDateTime::UNIX_EPOCH;
         params.not_after = OffsetDateTime::UNIX_EPOCH + time::Duration::days(365 * 100);
         params
@@ -248,7 +268,8 @@ impl SoftwarePlatform {
         Ok((params, root))
     }
 
-    /// The certificates that are taken back by whoever has `key`.
+    /// Returns a certificate revocation list signed by `issuer`, which lists the serial number
+    /// `revoked`.
     fn revocations(
         &self,
         issuer: &Issuer<'_, &KeyPair>,
@@ -274,7 +295,7 @@ impl SoftwarePlatform {
         Ok(list.der().to_vec())
     }
 
-    /// The chain of the machine's certificate, and what it takes to check it.
+    /// Returns the machine's certificate chain and the data required to verify it.
     fn certificates(&self) -> io::Result<Certificates> {
         let (root_params, root) = self.root()?;
         let root_issuer = Issuer::from_params(&root_params, &self.keys.root.certifying);
@@ -304,7 +325,7 @@ impl SoftwarePlatform {
         })
     }
 
-    /// Signs a statement as Intel does.
+    /// Signs a collateral document in the same way as Intel.
     fn state(&self, text: &str) -> io::Result<Vec<u8>> {
         self.keys.statements.sign(text.as_bytes())
     }
@@ -339,11 +360,11 @@ impl SoftwarePlatform {
         ))
     }
 
-    /// What the processor says of the trust domain, after the quote's header.
+    /// Returns the trust domain report, which follows the quote's header.
     fn report(&self, report_data: &[u8; 64]) -> Vec<u8> {
-        // The module that guards trust domains: its version, and its attributes.
+        // The version and the attributes of the TDX module.
         let mut report = vec![0; 16 + 48 + 48 + 8];
-        // Secure page tables are on, and the debugger is off.
+        // Secure page tables are enabled. Debug mode is disabled unless it is the simulated defect.
         let debug = u8::from(self.defect == Defect::Debug);
         report.extend([debug, 0, 0, 0x10, 0, 0, 0, 0]);
         report.extend([0; 8]);
@@ -362,7 +383,7 @@ impl SoftwarePlatform {
     }
 }
 
-/// No trust domain.
+/// The quoter of a process that does not run in a trust domain.
 struct Outside;
 
 impl Quoter for Outside {
@@ -375,7 +396,7 @@ impl Quoter for Outside {
     }
 }
 
-/// See [`SoftwarePlatform::certificates`].
+/// The result of [`SoftwarePlatform::certificates`].
 struct Certificates {
     machine: String,
     authority: String,
@@ -386,7 +407,7 @@ struct Certificates {
 
 impl Quoter for SoftwarePlatform {
     fn quote(&self, report_data: &[u8; 64]) -> io::Result<Vec<u8>> {
-        // Version 4, a key on P-256, TDX.
+        // Quote version 4, with a P-256 attestation key and the TEE type TDX.
         let mut quote = vec![4, 0, 2, 0, 0x81, 0, 0, 0, 0, 0, 0, 0];
         quote.extend(QE_VENDOR);
         quote.extend([0; 20]);
@@ -395,7 +416,8 @@ impl Quoter for SoftwarePlatform {
         let signature = attestation.sign(&quote)?;
         let key = &attestation.signing.public_key().as_ref()[1..];
 
-        // The enclave that signs quotes, for whose key the machine vouches.
+        // The report of the quoting enclave. The machine's key signs it to certify the attestation
+        // key.
         let authentication = [0; 32];
         let hash = digest::digest(&digest::SHA256, &[key, &authentication[..]].concat());
         let mut enclave = vec![0; 384];
@@ -445,7 +467,7 @@ fn len(bytes: impl AsRef<[u8]>) -> io::Result<[u8; 4]> {
     Ok(len.to_le_bytes())
 }
 
-/// A value in DER. All are shorter than 64 KiB.
+/// Encodes a DER element. The content must be shorter than 64 KiB.
 fn der(tag: u8, content: &[u8]) -> Vec<u8> {
     let mut value = vec![tag];
     match content.len() {
@@ -457,7 +479,7 @@ fn der(tag: u8, content: &[u8]) -> Vec<u8> {
     value
 }
 
-/// What a certificate says of its processor.
+/// Returns the certificate extension that describes the CPU.
 fn processor() -> Vec<u8> {
     let part = |place: &[u8], value: Vec<u8>| {
         let name = der(6, &[SGX_OID, place].concat());
@@ -478,7 +500,7 @@ fn processor() -> Vec<u8> {
 }
 
 impl Default for Measurements {
-    /// All zero.
+    /// Returns measurements that are all zero.
     fn default() -> Self {
         Self::new([Measurement([0; 48]); 5])
     }

@@ -21,18 +21,18 @@ fn measurement(byte: u8) -> Measurement {
 fn machine() -> SoftwarePlatform {
     let measured = Measurements::new([1, 2, 3, 4, 5].map(measurement));
     SoftwarePlatform::new(measured)
-        .expect("keys can be made")
+        .expect("keys can be generated")
         .at(NOW)
 }
 
-/// The ticket of a node on this machine.
+/// Returns the ticket of a node on `machine`.
 fn ticket(machine: &SoftwarePlatform, peer: PeerId, made_at: WallTime) -> Vec<u8> {
     let data = report_data(&peer, &NetworkId::from("net"), made_at);
     let (quote, collateral) = (machine.quote(&data), machine.collateral());
     let evidence = Evidence::new(
         made_at,
-        quote.expect("it makes quotes"),
-        &collateral.expect("it has them"),
+        quote.expect("the machine generates quotes"),
+        &collateral.expect("the machine has collateral"),
     );
     wire::encode(&evidence.expect("it is JSON")).expect("it can be encoded")
 }
@@ -56,14 +56,14 @@ fn a_quote_lets_in_the_node_that_it_was_made_for_until_intel_s_statements_expire
         assert!(why.contains(expected), "{why} lacks {expected}");
     };
     let stolen = ticket(&machine, SecretKey::from("other").peer_id(), NOW);
-    refused(&tdx, &stolen, NOW, "made for another node");
+    refused(&tdx, &stolen, NOW, "generated for another node");
     refused(&tdx, &own, NOW + DAY * 31, "Expired");
-    refused(&tdx, b"nonsense", NOW, "no quote");
+    refused(&tdx, b"nonsense", NOW, "not a quote");
     let early = ticket(&machine, node(), NOW + DAY);
     refused(&tdx, &early, NOW, "from the future");
-    // Intel does not vouch for software.
+    // Intel's root does not certify the software platform.
     let intel = Tdx::on(&Platform::new(TrustedServices::default()));
-    refused(&intel, &own, NOW, "the quote is not good");
+    refused(&intel, &own, NOW, "quote verification failed");
 }
 
 #[test]
@@ -83,16 +83,16 @@ fn what_is_wrong_with_a_machine_is_noticed() {
     }
     let outdated = ticket(&machine.with(Defect::OutOfDate), node(), NOW);
     let patient = Tcb::up_to_date().or_out_of_date_for(DAY * 20);
-    let judged = |tcb: Tcb, now| judge(&tdx.clone().with_tcb(tcb), &outdated, now);
-    assert!(judged(patient.clone(), NOW + DAY * 19).is_ok());
+    let with_tcb = |tcb: Tcb, now| judge(&tdx.clone().with_tcb(tcb), &outdated, now);
+    assert!(with_tcb(patient.clone(), NOW + DAY * 19).is_ok());
     assert!(
-        judged(patient.clone(), NOW + DAY * 21)
+        with_tcb(patient.clone(), NOW + DAY * 21)
             .unwrap_err()
             .contains("too old")
     );
     let picky = patient.clone().reject_advisory("INTEL-SA-00001");
-    assert!(judged(picky, NOW).unwrap_err().contains("INTEL-SA-00001"));
-    assert!(judged(patient.with_min_evaluation(18), NOW).is_err());
+    assert!(with_tcb(picky, NOW).unwrap_err().contains("INTEL-SA-00001"));
+    assert!(with_tcb(patient.with_min_evaluation(18), NOW).is_err());
 }
 
 #[test]
@@ -112,11 +112,11 @@ fn only_the_software_that_is_required_gets_in() {
     );
     let variant = Variant::new().require(Register::Rtmr2, measurement(4));
     assert!(judge(&another.allow_variant(variant), &own, NOW).is_ok());
-    // This process runs in no trust domain.
+    // This process does not run in a trust domain.
     assert!(
         judge(&tdx().require_own_mrtd(), &own, NOW)
             .unwrap_err()
-            .contains("in no trust domain")
+            .contains("does not run in a trust domain")
     );
 }
 
@@ -131,7 +131,7 @@ fn real_quotes_are_checked_by_intel_s_keys() {
         let verified = tdx.verify(&evidence, WallTime::from_micros(at * 1_000_000));
         verified.map(drop).map_err(|error| error.to_string())
     };
-    // A day after Intel's statements were made.
+    // The times are one day after the collateral was issued.
     assert_eq!(verify("tdx_quote", 1_750_414_563), Ok(()));
     assert_eq!(verify("tdx_quote_td15ex", 1_791_504_586), Ok(()));
     let late = verify("tdx_quote", 1_750_414_563 + 90 * 86_400).unwrap_err();
@@ -146,7 +146,8 @@ fn a_quote_of_which_anything_that_counts_is_changed_is_refused() {
     let tdx = Tdx::on(&machine.platform().unwrap());
     let evidence = ticket(&machine, node(), NOW);
     let quote = machine.quote(&[0; 64]).unwrap();
-    // The header, the report, the signature and the key: the certificates' text has bytes that mean nothing.
+    // Flip bits only in the header, report, signature and key. Some bytes of the certificates' text
+    // are insignificant.
     let begin = evidence
         .windows(48)
         .position(|it| *it == quote[..48])

@@ -1,4 +1,4 @@
-//! Who leads a group.
+//! Leader election.
 
 use super::{bounded, shut_down, three};
 

@@ -18,10 +18,10 @@ use smalti::{
 
 async fn bounded<T>(future: impl Future<Output = T>) -> T {
     let bounded = tokio::time::timeout(Duration::from_secs(60), future).await;
-    bounded.expect("it takes too long")
+    bounded.expect("timed out")
 }
 
-/// Keeps the sum, and is fragile.
+/// A state machine that maintains a sum and panics on request.
 #[derive(Default)]
 struct Sum(u64);
 
@@ -35,7 +35,7 @@ enum Command {
 impl StateMachine for Sum {
     type Command = Command;
     type Output = u64;
-    /// Panics where it is true.
+    /// Whether the query panics.
     type Query = bool;
     type QueryResult = u64;
     type Snapshot = Serialized<u64>;
@@ -46,13 +46,13 @@ impl StateMachine for Sum {
     fn apply(&mut self, command: Command, _context: ApplyContext) -> u64 {
         match command {
             Command::Add(n) => self.0 += n,
-            Command::Panic => panic!("the command says so"),
+            Command::Panic => panic!("deliberate panic in a command"),
             Command::Blob(bytes) => self.0 += bytes.len() as u64,
         }
         self.0
     }
     fn query(&self, panics: bool) -> u64 {
-        assert!(!panics, "the query says so");
+        assert!(!panics, "deliberate panic in a query");
         self.0
     }
     fn snapshot(&self) -> Serialized<u64> {
@@ -63,7 +63,7 @@ impl StateMachine for Sum {
     }
 }
 
-/// Short times, so that tests need not wait.
+/// Returns a configuration with short timeouts, to keep the tests fast.
 fn quick() -> ConsensusConfig {
     ConsensusConfig::default()
         .with_heartbeat_interval(Duration::from_millis(50))
@@ -90,7 +90,7 @@ fn group_of(network: &Network) -> GroupBuilder<Sum> {
     group.with_consensus_config(quick())
 }
 
-/// Three nodes in one group, all of them voters.
+/// Starts three nodes and waits until all of them are voters of one group.
 async fn three() -> Vec<(Network, Group<Sum>)> {
     let mut members: Vec<(Network, Group<Sum>)> = Vec::new();
     for _ in 0..3 {
@@ -144,14 +144,14 @@ async fn a_machine_that_panics_stops_its_group_on_its_node_and_the_node_goes_on(
     let Stopped::Poisoned { why, .. } = &expected else {
         panic!("{expected}")
     };
-    assert_eq!(why, "the command says so");
+    assert_eq!(why, "deliberate panic in a command");
     let error = bounded(group.execute(Command::Add(1))).await.unwrap_err();
     assert_eq!(error.into_command(), Some(Command::Add(1)));
     assert_eq!(
         bounded(group.query(false, Weak)).await,
         Err(QueryError::Stopped(expected))
     );
-    // Another group of the same node is not concerned.
+    // Other groups on the same node are unaffected.
     let other = network.groups().with_key(GroupKey::from_bytes([2; 32]));
     let other = other.with_consensus_config(quick()).join().await.unwrap();
     bounded(other.when().is_leader())
@@ -165,7 +165,7 @@ async fn a_machine_that_panics_stops_its_group_on_its_node_and_the_node_goes_on(
 async fn a_query_that_panics_stops_the_group_on_its_node_alone() {
     let members = bounded(three()).await;
     let error = bounded(members[0].1.query(true, Weak)).await;
-    let why = Stopped::Panicked("the query says so".to_owned());
+    let why = Stopped::Panicked("deliberate panic in a query".to_owned());
     assert_eq!(error, Err(QueryError::Stopped(why)));
     bounded(members[1].1.execute(Command::Add(3)))
         .await
@@ -199,7 +199,7 @@ async fn what_cannot_work_is_refused_when_joining() {
     let config = quick().with_max_voters(0);
     let impossible = group_of(&network).with_consensus_config(config).join();
     assert!(matches!(impossible.await, Err(JoinError::Config(_))));
-    // Neither has left anything behind.
+    // The failed attempts have left no state behind.
     let group = group_of(&network).join().await.unwrap();
     assert!(matches!(
         group_of(&network).join().await,
@@ -225,7 +225,7 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        std::fs::remove_dir_all(&self.0).expect("it was made");
+        std::fs::remove_dir_all(&self.0).expect("the directory exists");
     }
 }
 

@@ -20,7 +20,7 @@ async fn every_consumer_gets_all_of_every_producer_in_order() {
         a.streams().produce::<Trade>(),
         b.streams().produce::<Trade>(),
     ];
-    // Each node consumes the other's; a node does not consume its own.
+    // Each node consumes the other node's messages, but not its own.
     let consumers = [
         a.streams().consume::<Trade>(),
         b.streams().consume::<Trade>(),
@@ -134,7 +134,7 @@ async fn the_last_handle_drains_ends_and_is_no_longer_announced() {
     soon("announcement", catalog.wait_for(is_silent))
         .await
         .unwrap();
-    // A new producer of the same stream is found again.
+    // A new producer of the same stream is discovered.
     let producer = a.streams().produce::<Trade>();
     soon("new subscription", producer.when().subscribed())
         .await
@@ -299,7 +299,7 @@ async fn an_application_that_takes_nothing_holds_up_the_producer_or_is_dropped()
     .await;
     let message = Raw::from(vec![7; 16 * 1_024]);
     let mut sent = 0;
-    // Fills every queue on the way, and then no more goes in.
+    // Send until every queue on the path is full and backpressure blocks the producer.
     let mut patient_sink = patient.clone();
     loop {
         match tokio::time::timeout(
@@ -312,12 +312,12 @@ async fn an_application_that_takes_nothing_holds_up_the_producer_or_is_dropped()
             Err(_) => break,
         }
         sent += 1;
-        assert!(sent < 100_000, "nothing holds it up");
+        assert!(sent < 100_000, "backpressure never blocked the producer");
     }
     for _ in 0..sent {
         soon("a message", slow.recv()).await.unwrap();
     }
-    // The other producer goes on without who does not take its messages.
+    // The strict producer disconnects the lagging consumer and continues.
     let lagging = async {
         let mut strict = strict.clone();
         let mut count = 0u64;

@@ -1,4 +1,4 @@
-//! What producers and consumers can be made with, over QUIC on loopback.
+//! The options of producers and consumers, over QUIC on loopback.
 
 use std::time::{Duration, Instant};
 
@@ -12,15 +12,15 @@ use smalti::*;
 
 use crate::nodes::{Trade, node, pair, soon, trade};
 
-/// The first event of which `pick` makes something.
+/// Waits for the first event for which `pick` returns `Some`.
 async fn event<E: Clone + Send + 'static, T>(
     events: &mut Events<E>,
     pick: impl Fn(E) -> Option<T>,
 ) -> T {
     soon("an event", async {
         loop {
-            let event = events.recv().await.expect("the stream goes on");
-            let event = event.expect("none is dropped");
+            let event = events.recv().await.expect("the stream is open");
+            let event = event.expect("no event is dropped");
             if let Some(picked) = pick(event) {
                 return picked;
             }
@@ -84,7 +84,7 @@ async fn a_consumer_is_sent_no_more_than_it_may_be_and_does_not_lag_for_it() {
         .unwrap();
     let began = Instant::now();
     let mut bytes = 0;
-    // A message that takes longer than a lagging consumer is given.
+    // Sending the largest message takes longer than the timeout for a lagging consumer.
     for len in [20_000, 20_000, 20_000, 600_000, 1] {
         soon("sending", producer.send(Raw::from(vec![7; len])))
             .await
@@ -231,7 +231,7 @@ async fn queues_hold_what_they_are_told_to() {
     soon("subscription", producer.when().subscribed())
         .await
         .unwrap();
-    // Nothing leaves between these, since nothing is waited for.
+    // The queue is not drained between these calls, because the test does not yield.
     for number in 0..3 {
         producer.try_send(trade(number)).unwrap();
     }
@@ -297,7 +297,8 @@ async fn the_preferred_producer_is_chosen_and_replaced_by_the_next_best() {
 
 #[tokio::test]
 async fn who_is_asked_for_what_it_does_not_have_says_so() {
-    // They do not know of each other but by what is put in by hand, which is not true.
+    // The nodes do not discover each other. `b` knows `a` only from a manually inserted, incorrect
+    // entry.
     let a = node("refusals", &[], None).await;
     let b = node("refusals", &[], None).await;
     let _producer = a

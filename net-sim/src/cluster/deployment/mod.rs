@@ -34,8 +34,8 @@ use crate::NodeIndex;
 ///
 /// # Examples
 /// ```
-/// use smalti_core::Network;
-/// use smalti_core::collections::Map;
+/// use smalti::Network;
+/// use smalti::collections::Map;
 /// use smalti_sim::{AppResult, Deployment, Replica, Simulation};
 ///
 /// async fn shop(network: Network, replica: Replica) -> AppResult {

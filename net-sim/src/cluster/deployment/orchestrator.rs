@@ -19,6 +19,18 @@ use crate::cluster::{Control, HostNames};
 /// # Panics
 /// An operation panics, which fails the run, if it names a host outside this deployment or requires
 /// more than [`max_hosts`](super::Deployment::max_hosts) hosts.
+///
+/// # Examples
+/// ```
+/// # use std::time::Duration;
+/// # async fn example(control: smalti_sim::Control) -> Result<(), smalti_sim::NotReady> {
+/// let shop = control.deployment("shop");
+/// shop.rolling_update().await?;
+/// shop.evict("shop-1", Duration::from_secs(10)).await;
+/// shop.scale_to(5).await;
+/// shop.ready().await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct Orchestrator {
     control: Control,
@@ -232,7 +244,7 @@ impl Orchestrator {
         }
     }
 
-    /// Stops a replica and waits until the orders for its host have taken effect.
+    /// Stops a replica and waits until the actions on its host have taken effect.
     async fn power_off(&self, replica: &str) -> NodeIndex {
         let nodes = self.nodes(replica);
         self.stop_nodes(&nodes).await;

@@ -12,7 +12,7 @@ use crate::cluster::state::RunState;
 
 /// An action of the orchestrator on a host.
 ///
-/// Orders are not faults. Shrinking never skips them, because the script waits for their effects.
+/// Actions are not faults. Shrinking never skips them, because the script waits for their effects.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::cluster) enum Order {
     Start,
@@ -36,9 +36,10 @@ pub(in crate::cluster) struct Fleet {
 pub(in crate::cluster) struct ReplicaState {
     pub(super) settings: Arc<Settings>,
     pub(super) revision: u32,
-    /// The orchestrator has started the process, which has neither exited nor been killed.
+    /// Whether the orchestrator has started the process, and the process has neither exited nor
+    /// been killed.
     pub(super) is_scheduled: bool,
-    /// The replica has an address and a DNS record.
+    /// Whether the replica has an address and a DNS record.
     pub(super) is_published: bool,
     pub(super) process: Process,
 }

@@ -1,4 +1,4 @@
-//! The tasks of a host that stay on its thread: its application, and what that spawns locally.
+//! The thread-local tasks of a host, which are its application and any tasks from `spawn_local`.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -9,7 +9,10 @@ use std::task::{Context, Wake, Waker};
 use smalti_base::sync::IgnorePoison;
 use tokio::task::LocalSet;
 
-/// Most steps of a host have nothing for these tasks, and to look at them takes longer than all else. So they are polled only once woken.
+/// The local tasks of a host.
+///
+/// The tasks are polled only after a wake-up. They are idle in most steps, and polling them would
+/// dominate the cost of a step.
 pub(super) struct Application {
     tasks: LocalSet,
     pub(super) woken: Arc<Signal>,
@@ -28,13 +31,13 @@ impl Application {
     pub(super) fn run(&mut self) {
         if self.woken.take() {
             let waker = Waker::from(self.woken.clone());
-            // It never ends: what an application has left behind runs on.
+            // Ignore the result, because the main task never completes.
             let _ = Pin::new(&mut self.tasks).poll(&mut Context::from_waker(&waker));
         }
     }
 }
 
-/// Wakes an executor, and tells it what for.
+/// A flag that wakes an executor when it is set.
 pub(super) struct Signal {
     is_set: AtomicBool,
     executor: Mutex<Waker>,
@@ -48,7 +51,7 @@ impl Signal {
         })
     }
 
-    /// It wakes this executor from now on.
+    /// Sets the waker of the executor.
     pub(super) fn goes_to(&self, executor: &Waker) {
         self.executor().clone_from(executor);
     }
@@ -57,7 +60,7 @@ impl Signal {
         self.is_set.load(Ordering::Relaxed)
     }
 
-    /// Whether it is set, which it is no longer afterwards.
+    /// Clears the flag and returns whether it was set.
     pub(super) fn take(&self) -> bool {
         self.is_set.swap(false, Ordering::Relaxed)
     }

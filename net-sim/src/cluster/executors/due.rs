@@ -1,4 +1,4 @@
-//! An executor with timers of our own, which is run only when one of them is due or a task has been woken.
+//! An executor with simulated timers, which runs only if a timer is due or a task has been woken.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -15,14 +15,15 @@ use crate::cluster::timers::Timers;
 use crate::time::SimTime;
 
 pub(super) struct Due {
-    // Dropped first: it ends the tasks, also those that the application's own have left behind.
+    // This field is dropped first, which cancels all tasks, including those that the application
+    // has spawned.
     runtime: Runtime,
     application: Application,
     metrics: RuntimeMetrics,
     timers: Timers,
-    /// No task can run any more.
+    /// Set when no task is runnable.
     idle: Arc<Signal>,
-    /// When the host ran last.
+    /// The time at which the host last ran.
     now: SimTime,
 }
 
@@ -40,7 +41,7 @@ impl Due {
         #[cfg(not(tokio_unstable))]
         let _ = seed;
         let runtime = builder.build();
-        let runtime = runtime.expect("an executor without input and output needs nothing");
+        let runtime = runtime.expect("building a runtime without an I/O driver cannot fail");
         runtime.block_on(poll_fn(|cx| {
             idle.goes_to(cx.waker());
             application.woken.goes_to(cx.waker());
@@ -69,14 +70,14 @@ impl Executor for Due {
 }
 
 impl Due {
-    /// Whether the script, a fault or another host has woken a task.
+    /// Returns whether the script, a fault or another host has woken a task.
     fn is_woken(&self) -> bool {
         self.application.woken.is_set() || self.metrics.global_queue_depth() > 0
     }
 
-    /// Sets the timers off that are due by `now`, and runs the tasks until all of them wait.
+    /// Fires the timers that are due by `now`, and runs the tasks until all are blocked.
     fn run_at(&mut self, now: SimTime) {
-        // Applications may read tokio's clock.
+        // Advance tokio's clock, because applications may read it.
         let passed = now.since(std::mem::replace(&mut self.now, now));
         advance_clock(self.runtime.handle(), passed);
         let (_present, _timers) = (Present::is(now), self.timers.enter());
@@ -93,7 +94,7 @@ impl Due {
 
 impl Drop for Due {
     fn drop(&mut self) {
-        // The executor holds the signal, which must not hold the executor in turn.
+        // Break the reference cycle between the runtime and the signal.
         self.idle.goes_to(Waker::noop());
     }
 }

@@ -29,7 +29,7 @@ trait Executor {
     fn step(&mut self, run: &Run, now: SimTime, duration: Duration);
 }
 
-/// What an executor requires to start a host.
+/// The parameters with which an executor starts a host.
 struct Boot {
     now: SimTime,
     /// Seeds `tokio::select!`, if tokio was built with `--cfg tokio_unstable`.
@@ -37,7 +37,7 @@ struct Boot {
     main: LocalFuture<()>,
 }
 
-/// Runs all hosts of a simulation on one thread, one after the other.
+/// Runs all hosts of a simulation sequentially on one thread.
 pub(super) struct Executors {
     run: Run,
     pulse: Arc<Pulse>,

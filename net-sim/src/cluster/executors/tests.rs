@@ -1,9 +1,9 @@
-//! All executors keep the same time and the same faults.
+//! Tests that all executors handle time and faults identically.
 
 #![expect(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "what an application may do is what is tested"
+    reason = "the tests cover APIs that applications may use"
 )]
 
 use std::cell::{Cell, RefCell};
@@ -20,7 +20,7 @@ const fn millis(count: u64) -> Duration {
     Duration::from_millis(count)
 }
 
-/// With tokio's timers, and without.
+/// Returns the simulation with and without tokio's timers.
 fn both(build: impl Fn() -> Simulation) -> [Simulation; 2] {
     [build(), build().without_tokio_timers()]
 }
@@ -228,7 +228,8 @@ fn a_timer_of_tokios_fails_a_run_without_them_and_says_what_to_do() {
     );
 }
 
-/// When ten tasks run, in milliseconds, which are all due after 100 on a host that is so slow.
+/// Returns the times, in milliseconds, at which ten tasks run. All tasks are due at 100 ms, and
+/// each poll takes `cost`.
 fn turns(cost: Duration, configure: fn(Simulation) -> Simulation) -> Vec<u64> {
     let turns = Rc::new(RefCell::new(Vec::new()));
     let noted = turns.clone();
@@ -267,7 +268,7 @@ fn tasks_of_a_slow_host_run_one_after_the_other() {
         assert_eq!(turns(Duration::ZERO, configure), [100; 10]);
         let slow: Vec<u64> = (1..=10).map(|turn| 100 + turn * 7).collect();
         assert_eq!(turns(millis(7), configure), slow);
-        // What is less than a millisecond adds up.
+        // Costs below one millisecond accumulate.
         assert_eq!(
             turns(Duration::from_micros(250), configure),
             [100, 100, 100, 101, 101, 101, 101, 102, 102, 102]

@@ -25,7 +25,7 @@ struct Host {
     runtime: Handle,
     /// The end of the host's last step.
     now: SimTime,
-    /// The same instant on the clock of `runtime`.
+    /// The end of the last step on the clock of `runtime`.
     clock: Reading,
 }
 

@@ -1,4 +1,4 @@
-//! Cryptography that draws from the seed.
+//! Cryptography whose randomness is derived from the seed.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,7 +21,7 @@ use super::super::state::{Life, Run};
 use crate::NodeIndex;
 use crate::rng::Streams;
 
-/// Production's provider, but for the source of randomness and the key exchange that draws from it.
+/// Returns the production provider with a seeded random source and a seeded key exchange.
 #[allow(deprecated, reason = "as in production")]
 pub(super) fn provider() -> CryptoProvider {
     CryptoProvider {
@@ -36,7 +36,7 @@ pub(super) fn provider() -> CryptoProvider {
     }
 }
 
-/// The streams that the cryptography of each life of each host draws from.
+/// The random streams for cryptography, one for each boot of each host.
 pub(in super::super) struct Secrets {
     streams: Streams,
     of_lives: BTreeMap<(NodeIndex, u32), ChaCha8Rng>,
@@ -58,7 +58,7 @@ impl Secrets {
     }
 }
 
-/// Draws from the stream of the host on whose executor it is called.
+/// A random source that uses the stream of the running host.
 #[derive(Debug)]
 struct SeededRandom;
 
@@ -66,7 +66,8 @@ impl SecureRandom for SeededRandom {
     fn fill(&self, bytes: &mut [u8]) -> Result<(), GetRandomFailed> {
         let run = CurrentRun::get().ok_or(GetRandomFailed)?;
         let mut state = run.lock();
-        // What destructors of a crashed host draw reaches nobody.
+        // The destructors of a crashed host use a separate stream, whose output never leaves the
+        // host.
         let life = match state.host_here() {
             Some(node) => (node, state.host(node).life),
             None => (NodeIndex(u32::MAX), 0),
@@ -120,7 +121,7 @@ impl ActiveKeyExchange for Exchange {
     }
 }
 
-/// A host's wall clock.
+/// The wall clock of a host.
 pub(super) struct WallClock {
     pub(super) run: Run,
     pub(super) life: Life,

@@ -1,9 +1,9 @@
-//! The real QUIC stack over the simulated network.
+//! The production QUIC stack on the simulated network.
 //!
-//! The endpoint is that of production, put together from other parts: a socket through the fault layer,
-//! the host's executor and clock, and cryptography whose randomness follows from the seed. Signatures are
-//! Ed25519's and need none; the key exchange is our own, since ring's draws from the operating system.
-//! These parts exist in this crate alone: production cannot reach them.
+//! The production endpoint is assembled from simulated parts: a socket that uses the fault layer,
+//! the executor and clock of the host, and seeded cryptography. Ed25519 signatures require no
+//! randomness. The key exchange is reimplemented, because ring takes its randomness from the
+//! operating system. These parts exist only in this crate, so production code cannot use them.
 
 mod crypto;
 mod quinn_runtime;

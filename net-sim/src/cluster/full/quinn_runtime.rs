@@ -13,16 +13,17 @@ use super::super::runtime::HostTask;
 use super::super::state::{Life, Run};
 use crate::time::SimTime;
 
-/// Timers and tasks of one life of a host.
+/// The timers and tasks of one boot of a host.
 pub(super) struct HostRuntime {
     pub(super) run: Run,
     pub(super) life: Life,
     executor: Handle,
-    /// What the executor's clock showed at a point of simulated time.
+    /// A reading of the executor's clock and the corresponding simulated time.
     began: (Reading, SimTime),
 }
 
-/// Quinn's notion of time. Only differences count: where it begins is the real clock's, which shows nowhere.
+/// The time type of quinn. Only differences are meaningful, because the origin comes from the real
+/// clock.
 #[expect(
     clippy::disallowed_types,
     reason = "quinn's runtime trait has this type"
@@ -43,7 +44,7 @@ impl HostRuntime {
 
     #[expect(
         clippy::disallowed_methods,
-        reason = "this is where the tasks of a host are run"
+        reason = "this implements the spawner of a simulated host"
     )]
     pub(super) fn spawn_task(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>) {
         self.executor
@@ -83,7 +84,8 @@ impl quinn::Runtime for HostRuntime {
     }
 
     fn now(&self) -> Reading {
-        // Not the executor's clock: destructors ask, too, when there is no executor any more.
+        // Do not read the executor's clock, because destructors call this after the executor has
+        // been dropped.
         let now = self.run.lock().sim_time(self.life);
         self.began.0 + now.since(self.began.1)
     }

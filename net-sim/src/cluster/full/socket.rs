@@ -1,7 +1,7 @@
 //! Quinn's socket on a simulated host.
 //!
-//! The socket itself belongs to a task of the host, so that it goes when the host crashes, whoever still
-//! holds an endpoint. Quinn holds two queues.
+//! A task of the host owns the socket, so a crash closes the socket even if an endpoint handle
+//! still exists. Quinn only holds the send and receive queues.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -22,7 +22,7 @@ use tokio::sync::Notify;
 use super::super::socket::Socket;
 use super::quinn_runtime::HostRuntime;
 
-/// Packets that wait to be read, at most; more are dropped, as by a socket whose buffer is full.
+/// The capacity of the receive queue. Further packets are dropped, as with a full socket buffer.
 const INBOX_MAX: usize = 4_096;
 
 pub(super) struct QuicSocket {
@@ -53,14 +53,14 @@ impl Queues {
 impl QuicSocket {
     pub(super) fn start(socket: Socket, runtime: &Arc<HostRuntime>) -> Arc<dyn AsyncUdpSocket> {
         let queues = Arc::new(Queues::default());
-        // The host may move, so it listens everywhere.
+        // Use the wildcard address, because the address of the host may change.
         let address = SocketAddr::from(([0, 0, 0, 0], socket.port()));
         runtime.spawn_task(Box::pin(carry(socket, queues.clone())));
         Arc::new(Self { address, queues })
     }
 }
 
-/// Carries packets between the queues and the socket, until quinn lets go of it.
+/// Moves packets between the queues and the socket until quinn drops its handle.
 async fn carry(socket: Socket, queues: Arc<Queues>) {
     loop {
         let mut arrived = Vec::new();
@@ -159,7 +159,8 @@ impl AsyncUdpSocket for QuicSocket {
     }
 }
 
-/// The queue takes all that is sent; what is too much, the network drops.
+/// A poller that is always ready. The send queue is unbounded, and the network drops excess
+/// packets.
 #[derive(Debug)]
 struct AlwaysWritable;
 

@@ -1,4 +1,4 @@
-//! The real transport, over the simulated network.
+//! Tests of the production transport on the simulated network.
 
 use super::super::tests::{echo_and_insist, nodes, swarm};
 
@@ -23,7 +23,7 @@ fn one_seed_gives_one_trace_over_quic() {
 #[test]
 #[expect(
     clippy::disallowed_methods,
-    reason = "runs of two seeds side by side are what is tested"
+    reason = "the test runs two seeds in parallel"
 )]
 fn a_run_over_quic_beside_it_changes_nothing() {
     let hash = |seed| swarm(seed).over_quic().run().unwrap().trace_hash;

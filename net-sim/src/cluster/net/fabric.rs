@@ -178,7 +178,8 @@ impl Fabric {
         });
     }
 
-    /// Transmits the segments of a flow that are due, and delivers those that have arrived in order.
+    /// Transmits the segments of a flow that are due, and delivers those that have arrived in
+    /// order.
     fn advance(&mut self, state: &mut RunState, sender: Life, segments: &mut VecDeque<Segment>) {
         let now = state.now;
         for (index, segment) in segments.iter_mut().enumerate() {

@@ -113,7 +113,7 @@ impl<T: ToSocketAddrs + ?Sized> ToSocketAddrs for &T {
 /// # Errors
 /// Returns `InvalidInput` if the port is missing, `NotFound` if the name has no address, and
 /// `Unsupported` if the caller does not run on a simulated host.
-#[expect(clippy::unused_async, reason = "the signature is that of tokio")]
+#[expect(clippy::unused_async, reason = "the signature matches tokio")]
 pub async fn lookup_host(
     address: impl ToSocketAddrs,
 ) -> io::Result<impl Iterator<Item = SocketAddr>> {

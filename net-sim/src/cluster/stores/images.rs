@@ -1,8 +1,9 @@
-//! Stores without files: images of what was written.
+//! A fast simulated store, which holds in-memory images of the written data instead of files.
 //!
-//! The disk says what fails, how long it takes, and how far it had got when the host crashed. Of the writes
-//! that were not durable then the first few may be, each of them whole: all that a store may leave, and more
-//! than the real one does.
+//! The simulated disk determines failures, latency and the point at which a crash occurs. A crash
+//! retains a prefix of the writes that were not yet durable, and never tears a write. This covers
+//! every outcome that the storage contract allows, which is more than the production store
+//! produces.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -21,10 +22,10 @@ const READING: &str = "reading the store";
 const WRITING: &str = "writing to the store";
 const SYNCING: &str = "making writes durable";
 
-/// What is kept of a store across the lives of its host.
+/// The state of a store that persists across the boots of its host.
 pub(super) type Shared = Arc<Mutex<Kept>>;
 
-/// Opens the store in the directory that `mount` is of.
+/// Opens the store in the directory of `mount`.
 pub(super) fn open(
     mount: Arc<Mount>,
     kept: Shared,
@@ -37,14 +38,14 @@ pub(super) fn open(
     if lock(&kept).is_rotten {
         return Err(StorageError::Damaged {
             what: format!("the store in {}", mount.describe()),
-            how: "it is not what was written".to_owned(),
+            how: "checksum mismatch".to_owned(),
         });
     }
     let noted = lock(&kept).network;
     if let Some(noted) = noted.filter(|noted| *noted != network) {
         return Err(StorageError::Foreign {
             what: mount.describe(),
-            how: format!("it belongs to network {noted}, and the node is one of network {network}"),
+            how: format!("it belongs to network {noted}, but this node is in network {network}"),
         });
     }
     let owner = lock(&kept).owner.clone();
@@ -55,14 +56,14 @@ pub(super) fn open(
             return Err(StorageError::Foreign {
                 what: format!("the store in {}", mount.describe()),
                 how: format!(
-                    "it belongs to peer {owner}, and the key given is that of peer {given}"
+                    "it belongs to peer {owner}, but the configured key is that of peer {given}"
                 ),
             });
         }
         (Some(owner), _) => owner,
         (None, given) => {
             let made = given.unwrap_or_else(fresh);
-            // As the name of a file that is whole: durable when it is given.
+            // Model this as the rename of a complete file, which is durable when it returns.
             mount.begin(Operation::Directory).map_err(failed)?;
             let mut kept = lock(&kept);
             (kept.owner, kept.network) = (Some(made.clone()), Some(network));
@@ -84,24 +85,25 @@ pub(super) fn open(
     })
 }
 
-/// A change of a group; `None` forgets it.
+/// A write to a group, or `None` for the removal of the group.
 type Change = (Place, GroupId, Option<Write>);
 
-/// What is on the disk, and on its way there.
+/// The durable contents of a store and its unsynced changes.
 #[derive(Clone, Default)]
 pub(super) struct Kept {
     owner: Option<SecretKey>,
     network: Option<NetworkId>,
     durable: BTreeMap<GroupId, StoreImage>,
     changes: VecDeque<Change>,
-    /// Some of it is not what was written.
+    /// Whether the contents are corrupt.
     is_rotten: bool,
-    /// Syncs whose end nobody has seen, and how many of the changes each covers.
+    /// The syncs that have not completed, and the number of changes that each one covers.
     syncs: VecDeque<(Place, usize)>,
 }
 
 impl Kept {
-    /// What a process that opens the store finds. What none before it has synced is lost.
+    /// Returns the contents that a process finds when it opens the store. Changes that no earlier
+    /// process has synced are lost.
     fn open(&mut self) -> BTreeMap<GroupId, StoreImage> {
         self.end_syncs(Place::MAX);
         self.changes.clear();
@@ -110,7 +112,7 @@ impl Kept {
         self.durable.clone()
     }
 
-    /// Those who asked have seen the end of all that was asked up to this place.
+    /// Completes all syncs up to the sequence number `through`.
     pub(super) fn end_syncs(&mut self, through: Place) {
         let ended = self.syncs.partition_point(|(place, _)| *place <= through);
         let Some((_, covered)) = self.syncs.drain(..ended).next_back() else {
@@ -128,13 +130,15 @@ impl Kept {
         }
     }
 
-    /// Some of what is there changes, and the node that opens the store notices.
+    /// Marks the store as corrupt, which the next node that opens it detects.
     pub(super) fn rot(&mut self) {
         self.is_rotten = self.owner.is_some();
     }
 
-    /// The power goes off when all up to this place had been asked for. `draw` gives a number below another. Gives how
-    /// many writes were lost.
+    /// Simulates a power loss just after the operation `at` was issued, and returns the number of
+    /// lost writes.
+    ///
+    /// `draw` returns a random number below its argument.
     pub(super) fn crash(&mut self, at: Place, draw: impl Fn(u64) -> u64) -> u64 {
         self.end_syncs(at);
         let asked = self.changes.partition_point(|(place, ..)| *place <= at);
@@ -147,7 +151,8 @@ impl Kept {
         lost
     }
 
-    /// A sync has failed: the first few changes are durable, the others never will be.
+    /// Simulates a failed sync. A random prefix of the changes becomes durable, and the rest is
+    /// lost.
     fn fail_sync(&mut self, draw: impl Fn(u64) -> u64) {
         self.end_syncs(Place::MAX);
         self.make_durable(draw(self.changes.len() as u64 + 1) as usize);
@@ -155,29 +160,30 @@ impl Kept {
     }
 }
 
-/// All changes that are made to images fitted what had been written when they were made.
+/// Applies a change. This cannot fail, because the change has already been applied to an identical
+/// image.
 fn carry_out(images: &mut BTreeMap<GroupId, StoreImage>, group: GroupId, change: Option<Write>) {
     match change {
         Some(write) => images
             .entry(group)
             .or_default()
             .carry_out(write)
-            .expect("it was carried out before, on the same image"),
+            .expect("the write has already been applied to an identical image"),
         None => drop(images.remove(&group)),
     }
 }
 
-/// The open store of one life.
+/// The open store of one boot.
 struct Images {
     mount: Arc<Mount>,
     kept: Shared,
-    /// What was written, durable or not.
+    /// All written data, including data that is not yet durable.
     seen: BTreeMap<GroupId, StoreImage>,
     has_failed: bool,
 }
 
 impl Images {
-    /// Does something, unless the store is closed; closes it where that fails.
+    /// Runs `work` unless the store is closed, and closes the store if `work` fails.
     fn attempt<T>(
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, StorageError>,
@@ -249,7 +255,7 @@ impl Storage for Images {
     }
 }
 
-/// About how many bytes a write takes on a disk.
+/// Returns the approximate size of a write on disk, in bytes.
 fn size(write: &Write) -> u64 {
     const HEAD: usize = 128;
     let staged = write.staged.as_ref().map_or(0, |chunk| chunk.bytes.len());

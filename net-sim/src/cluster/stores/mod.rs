@@ -1,7 +1,7 @@
-//! What hosts keep across their lives: a disk each, and the stores of nodes on it.
+//! The persistent state of hosts, which consists of a disk and the stores on it.
 //!
-//! Where the nodes' transport is the real one, or it was asked for, the store is the real one, on files of the
-//! disk. Elsewhere stores are [images](images) of what was written.
+//! A simulation with real QUIC or real stores runs the production store on the files of the disk.
+//! Other simulations use in-memory [images](images).
 
 mod images;
 #[cfg(test)]
@@ -18,15 +18,15 @@ use self::images::{Kept, Shared};
 use super::state::{Life, Run};
 use crate::disk::{Place, SimDisk};
 
-/// The disk of a host, and the stores on it, by directory. It outlives the host's lives.
+/// The disk of a host and its stores, by directory. The disk persists across boots.
 pub(super) struct HostDisk {
     disk: SimDisk,
     stores: BTreeMap<String, Shared>,
-    /// Writes of stores that crashes have lost.
+    /// The number of store writes that were lost in crashes.
     lost: u64,
 }
 
-/// A copy of all that is on the disk of a host.
+/// A copy of the contents of a host's disk.
 pub(super) struct DiskImage {
     files: Vec<(String, Vec<u8>)>,
     stores: Vec<(String, Kept)>,
@@ -45,7 +45,7 @@ impl HostDisk {
         &self.disk
     }
 
-    /// Those who asked have seen the end of all that was asked up to this place.
+    /// Completes all syncs up to the sequence number `through`.
     pub(super) fn end_syncs(&self, through: Place) {
         self.disk.end_syncs(through);
         for store in self.stores.values() {
@@ -53,7 +53,7 @@ impl HostDisk {
         }
     }
 
-    /// The host crashes with its power.
+    /// Simulates a power loss.
     pub(super) fn crash(&mut self) {
         let at = self.disk.crash_somewhere();
         for store in self.stores.values() {
@@ -62,7 +62,7 @@ impl HostDisk {
         }
     }
 
-    /// What is on it, once the host has crashed.
+    /// Returns a copy of the contents. The host must have crashed.
     pub(super) fn image(&self) -> DiskImage {
         let copy = |(name, store): (&String, &Shared)| (name.clone(), images::lock(store).clone());
         DiskImage {
@@ -71,7 +71,7 @@ impl HostDisk {
         }
     }
 
-    /// Puts a copy of `image` on it.
+    /// Copies the contents of `image` to the disk.
     pub(super) fn restore(&mut self, image: &DiskImage) {
         for (name, contents) in &image.files {
             self.disk.put(name, contents.clone());
@@ -81,7 +81,7 @@ impl HostDisk {
         }
     }
 
-    /// Some of what is kept changes by itself.
+    /// Flips `bits` bits in each file, and marks the store images as corrupt unless `bits` is zero.
     pub(super) fn rot(&self, bits: u32) {
         self.disk.rot_all(bits);
         if bits > 0 {
@@ -91,19 +91,20 @@ impl HostDisk {
         }
     }
 
-    /// How many writes crashes have lost, over all lives.
+    /// Returns the number of writes that were lost in all crashes.
     pub(super) fn lost_writes(&self) -> u64 {
         self.lost + self.disk.lost_changes()
     }
 
-    /// What is kept of the store of `directory`; an empty one where there is none.
+    /// Returns the store in `directory`, and creates an empty store if there is none.
     fn store(&mut self, directory: &str) -> Shared {
         let store = self.stores.entry(directory.to_owned()).or_default();
         Shared::clone(store)
     }
 }
 
-/// Opens the store in a directory of the host's disk: the real one where the nodes' transport is real too.
+/// Opens the store in a directory of the host's disk. This is the production store if the run uses
+/// real stores.
 pub(super) fn open(
     run: &Run,
     life: Life,

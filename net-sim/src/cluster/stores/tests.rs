@@ -1,4 +1,4 @@
-//! Stores of simulated hosts, over crashes and what else a disk does.
+//! Tests of the simulated stores under crashes and disk faults.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,7 +14,7 @@ use smalti_core::runtime::{Clock, run_blocking};
 
 use crate::cluster::{AppResult, Cause, Control, Simulation, SimulationError};
 
-/// What is written.
+/// Returns a write whose hard state contains `boot`.
 fn write(boot: u64) -> Write {
     let hard_state = HardState {
         incarnation: Incarnation::from_bytes([7; 16]),
@@ -31,7 +31,7 @@ fn write(boot: u64) -> Write {
     }
 }
 
-/// A store, used as a node's worker uses it.
+/// A store that is accessed in the same way as by the storage worker of a node.
 struct Store {
     runtime: Arc<dyn Backend>,
     storage: Option<Box<dyn Storage>>,
@@ -48,7 +48,7 @@ impl Store {
         })
     }
 
-    /// Does something with the storage where that may block, and waits for it.
+    /// Runs `work` on the storage as a blocking job, and waits for the result.
     async fn does<T: Send + 'static>(
         &mut self,
         work: impl FnOnce(&mut dyn Storage) -> T + Send + 'static,
@@ -71,7 +71,7 @@ impl Store {
         .await
     }
 
-    /// What was last written, and 0 where nothing was.
+    /// Returns the last value that was written, or 0 if there is none.
     async fn last(&mut self) -> u64 {
         let found = self.does(|storage| storage.load(&GroupId::from("g")));
         let found = found.await.unwrap();
@@ -79,15 +79,16 @@ impl Store {
     }
 }
 
-/// Runs what `build` makes over each kind of store there is.
+/// Runs the simulation with each kind of store.
 fn run_over_each(build: impl Fn() -> Simulation) {
     build().run_twice().unwrap();
     #[cfg(feature = "full")]
     build().over_quic().run_twice().unwrap();
 }
 
-/// A host that writes 1, 2, 3, and so on, and crashes, twice. Notes, of each crash, how many writes were
-/// there afterwards though nobody had been told that they are durable.
+/// Returns a simulation in which a host writes 1, 2, 3 and so on, and crashes twice.
+///
+/// For each crash, the number of unacknowledged writes that survived is added to `unexpected`.
 fn crashes_while_it_writes(seed: u64, unexpected: Arc<Mutex<BTreeSet<u64>>>) -> Simulation {
     Simulation::new(seed)
         .host_on_runtime("a", {
@@ -98,7 +99,7 @@ fn crashes_while_it_writes(seed: u64, unexpected: Arc<Mutex<BTreeSet<u64>>>) -> 
                 async move {
                     let mut store = Store::open(&runtime).await?;
                     let (found, before) = (store.last().await, told.load(Ordering::Relaxed));
-                    assert!(found >= before, "{found} is there, {before} was durable");
+                    assert!(found >= before, "recovered {found}, but {before} was acknowledged as durable");
                     let life = lives.fetch_add(1, Ordering::Relaxed);
                     if life > 0 {
                         unexpected.lock().unwrap().insert(found - before);
@@ -175,7 +176,7 @@ fn a_slow_disk_delays_the_reply() {
     });
 }
 
-/// Waits until the host is up for so many seconds.
+/// Waits until the host has been up for `secs` seconds.
 async fn until(runtime: &dyn Clock, secs: u64) {
     let deadline = Instant::ZERO + Duration::from_secs(secs);
     runtime.sleep_until(deadline, "test").await;
@@ -232,7 +233,7 @@ fn a_full_disk_takes_nothing_more_and_says_so() {
     simulation.run_twice().unwrap();
 }
 
-/// Has something done where it may block, when it is dropped.
+/// Submits a blocking job when it is dropped.
 struct LastWish(Arc<dyn Backend>, Arc<AtomicBool>);
 
 impl Drop for LastWish {
@@ -361,7 +362,7 @@ fn a_host_that_starts_again_finds_its_data_directory() {
         ..
     }) = other_key.run()
     else {
-        panic!("the store is that of the first key");
+        panic!("the store must reject a different key");
     };
     assert!(error.to_string().contains("it belongs to peer"), "{error}");
 }

@@ -1,4 +1,4 @@
-//! Both transports enforce the same limits.
+//! Tests that both transports enforce the same limits.
 
 use smalti_core::runtime::SendStream;
 use smalti_core::runtime::limits::{

@@ -1,4 +1,4 @@
-//! Hosts, faults and failures, with applications on the bare runtime.
+//! Tests of hosts, faults and failures, with applications on the raw runtime.
 
 mod limits;
 mod nodes;
@@ -53,7 +53,7 @@ async fn sleep(runtime: &dyn Clock, duration: Duration) {
     runtime.sleep_until(runtime.now() + duration, "test").await;
 }
 
-/// Answers all streams of all connections with what they say.
+/// Echoes the data of every stream of every connection.
 async fn echo(runtime: Arc<dyn Backend>, host: u32) -> AppResult {
     let endpoint = bind(&*runtime, host).await;
     while let Some(connection) = endpoint.accept().await {
@@ -87,7 +87,7 @@ async fn echo(runtime: Arc<dyn Backend>, host: u32) -> AppResult {
     Ok(())
 }
 
-/// Sends `len` bytes on a stream and gives how many come back.
+/// Sends `len` bytes on a new stream and returns the number of bytes that are echoed.
 async fn ask(
     connection: &dyn Connection,
     len: usize,
@@ -105,7 +105,7 @@ async fn ask(
     Ok(got)
 }
 
-/// Asks host 0 `rounds` times, dialling again whenever the connection is lost.
+/// Sends `rounds` requests to host 0, and redials whenever the connection is lost.
 async fn insist(runtime: Arc<dyn Backend>, host: u32, rounds: usize) -> AppResult {
     let endpoint = bind(&*runtime, host).await;
     let mut done = 0;
@@ -117,7 +117,7 @@ async fn insist(runtime: Arc<dyn Backend>, host: u32, rounds: usize) -> AppResul
         while done < rounds {
             match ask(&*connection, 5_000).await {
                 Ok(5_000) => done += 1,
-                Ok(len) => return Err(format!("{len} bytes came back").into()),
+                Ok(len) => return Err(format!("received {len} bytes").into()),
                 Err(_) => break,
             }
             sleep(&*runtime, Duration::from_millis(200)).await;
@@ -140,7 +140,7 @@ pub(super) fn swarm(seed: u64) -> Simulation {
         .faults_until(Duration::from_secs(20))
 }
 
-/// Runs what `build` makes over each transport there is, and on each executor.
+/// Runs the simulation with each transport and each executor.
 pub(super) fn run_over_each(build: impl Fn() -> Simulation) {
     build().run().unwrap();
     build().without_tokio_timers().run().unwrap();
@@ -170,7 +170,7 @@ fn one_seed_gives_one_trace_and_another_seed_another() {
 #[test]
 #[expect(
     clippy::disallowed_methods,
-    reason = "runs of two seeds side by side are what is tested"
+    reason = "the test runs two seeds in parallel"
 )]
 fn a_run_beside_it_changes_nothing() {
     let alone = swarm(5).run().unwrap().trace_hash;
@@ -325,12 +325,12 @@ fn serve(runtime: &Arc<dyn Backend>, host: u32) -> std::future::Ready<AppResult>
     let echo = echo(runtime.clone(), host);
     runtime.spawn(
         "echo",
-        Box::pin(async move { echo.await.expect("it never fails") }),
+        Box::pin(async move { echo.await.expect("the echo server never fails") }),
     );
     std::future::ready(Ok(()))
 }
 
-/// Tries, when it is dropped, to tell the world.
+/// Tries to close a connection and spawn a task when it is dropped.
 struct LastWords(Arc<dyn Backend>, Arc<dyn Connection>, Arc<AtomicU64>);
 
 impl Drop for LastWords {
@@ -375,7 +375,7 @@ fn a_crashed_host_says_nothing_more_and_its_next_life_resets_its_connections() {
                 let endpoint = bind(&*runtime, 1).await;
                 let connection = dial(&*endpoint, 0).await?;
                 assert_eq!(connection.closed().await, ConnectionError::Reset);
-                // The restart came after 3 s; b had to say something to learn of it.
+                // The restart happened at 3 s, and b only detects it by sending a packet.
                 assert!(runtime.now() > Instant::from_nanos(3_000_000_000));
                 Ok(())
             })
@@ -387,7 +387,7 @@ fn a_crashed_host_says_nothing_more_and_its_next_life_resets_its_connections() {
                 control.restart("a");
             })
     });
-    // The destructor ran in each run, its task did not.
+    // The destructor ran in each run, but its task never ran.
     assert!((2..=3).contains(&told.load(Ordering::SeqCst)));
 }
 
@@ -464,7 +464,7 @@ fn clocks_drift_and_jump_each_by_itself() {
             Ok(())
         })
         .host_on_runtime("right", |runtime| async move {
-            // By now the fast one is through.
+            // The host with the fast clock has finished by the end of this sleep.
             sleep(&*runtime, Duration::from_millis(10_500)).await;
             Ok(())
         })
@@ -510,7 +510,7 @@ fn applications_that_do_not_end_are_named() {
 #[test]
 #[expect(
     clippy::disallowed_methods,
-    reason = "what an application may do is what is tested"
+    reason = "applications may use `tokio::spawn`"
 )]
 fn a_panic_in_a_task_of_the_application_fails_its_run_and_no_other() {
     let run = |seed: u64| {
@@ -573,7 +573,7 @@ fn what_must_come_within_a_time_fails_the_run_where_it_does_not() {
     };
     assert!(run(6).is_ok());
     let cause = run(4).unwrap_err().cause.to_string();
-    assert!(cause.ends_with("not within 4s: host a ends"), "{cause}");
+    assert!(cause.ends_with("timeout after 4s: host a ends"), "{cause}");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Hosts, faults and failures, with applications on whole nodes.
+//! Tests of hosts, faults and failures, with applications on full nodes.
 
 use std::time::Duration;
 
@@ -59,7 +59,7 @@ fn nodes_find_each_other_again_after_whatever_went_wrong() {
 }
 
 #[test]
-#[expect(clippy::disallowed_types, reason = "an application may do so")]
+#[expect(clippy::disallowed_types, reason = "applications may read tokio's clock")]
 fn a_host_that_lets_no_time_pass_is_named() {
     let simulation = Simulation::new(9)
         .service("idle", |_| std::future::pending())
@@ -125,7 +125,8 @@ fn a_report_says_what_each_fault_has_done() {
         .idle_faults()
         .map(|it| it.fault.to_string())
         .collect();
-    // Nothing is kept on a disk, a host that is down does not crash, and the second partition comes too late.
+    // No host writes to its disk, the second crash hits a host that is already down, and the second
+    // partition is injected too late.
     assert_eq!(
         idle,
         ["fill the disk of n0", "crash n1", "partition n0 | n1"]

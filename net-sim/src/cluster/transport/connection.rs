@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use super::{Shared, Waiting, wait_for};
 use crate::link::{self, Handle};
 
-/// A connection for as long as a handle of it or of its streams exists.
+/// Keeps a connection open while any handle to the connection or its streams exists.
 pub(super) struct Held {
     pub(super) shared: Arc<Shared>,
     pub(super) handle: Handle,
@@ -29,7 +29,7 @@ pub(super) struct Held {
 }
 
 impl Held {
-    /// Does something with the machine, which may leave packets to be sent.
+    /// Calls `act` on the state machine, and wakes the driver if there is output to send.
     fn with<T>(&self, act: impl FnOnce(&mut link::Endpoint, Handle) -> T) -> T {
         let mut state = self.shared.lock();
         let result = act(&mut state.machine, self.handle);
@@ -68,7 +68,7 @@ impl SimConnection {
         (Box::new(send), Box::new(recv))
     }
 
-    /// Waits until `attempt` gives something or the connection is closed.
+    /// Waits until `attempt` returns a value or the connection is closed.
     async fn wait<T>(
         &self,
         notify: &Notify,
@@ -168,7 +168,8 @@ impl Connection for SimConnection {
     }
 }
 
-/// Has the task wait for a stream. A run has one thread, so that nothing has happened since the task looked.
+/// Registers the waker of a task that waits for a stream. No wake-up can have been missed, because
+/// a run is single-threaded.
 fn wait<T>(wakers: &mut BTreeMap<u64, Waker>, id: u64, cx: &Context<'_>) -> Poll<T> {
     wakers.insert(id, cx.waker().clone());
     Poll::Pending
@@ -239,7 +240,7 @@ impl Drop for SimSendStream {
 struct SimRecvStream {
     held: Arc<Held>,
     id: u64,
-    /// The end has been read.
+    /// Whether the end of the stream has been read.
     ended: bool,
 }
 

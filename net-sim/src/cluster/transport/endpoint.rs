@@ -23,7 +23,7 @@ impl Drop for SimEndpoint {
 }
 
 impl SimEndpoint {
-    /// The connection, of which one end has dialled for one of these protocols.
+    /// Returns a handle to the connection if it is still open and uses one of `protocols`.
     fn connection(&self, handle: Handle, protocols: &[Alpn]) -> Option<Arc<dyn Connection>> {
         let state = self.0.lock();
         let waiting = state.connections.get(&handle)?.clone();
@@ -42,7 +42,7 @@ impl SimEndpoint {
     }
 }
 
-/// Gives a dial up that nobody waits for any more.
+/// Cancels a dial if its future is dropped.
 struct DialGuard<'a> {
     shared: &'a Arc<Shared>,
     handle: Handle,
@@ -59,7 +59,7 @@ impl Drop for DialGuard<'_> {
         if state.dials.remove(&self.handle).is_some() {
             state.machine.cancel_dial(self.handle);
         } else if state.connections.remove(&self.handle).is_some() {
-            // It has connected, and nobody has taken it.
+            // The dial has succeeded, but the caller never received the connection.
             state
                 .machine
                 .close(now, self.handle, CloseCode::CANCELLED, "");
@@ -86,7 +86,8 @@ impl Endpoint for SimEndpoint {
         })
     }
 
-    /// Where no host is behind a router nobody needs a relay, and none is looked for.
+    /// Returns `None` if no host is behind a NAT, so that nodes do not search for relays
+    /// unnecessarily.
     fn relay_paths(&self) -> Option<Arc<dyn RelayPaths>> {
         let has_routers = !self.0.run.lock().routers.is_empty();
         has_routers.then(|| Arc::new(SimWays(self.0.clone())) as _)
@@ -147,7 +148,7 @@ impl Endpoint for SimEndpoint {
                         None => state.driver_gone.then_some(None),
                     }
                 });
-                // One that is gone already is passed over.
+                // Skip connections that have already been closed.
                 if let Some(connection) = self.connection(next.await?, &self.0.protocols) {
                     return Some(connection);
                 }

@@ -1,4 +1,5 @@
-//! The runtime's transport over the link machine: one driver for each endpoint, and handles that wait.
+//! The simulated transport, which runs one driver task for the `link` state machine of each
+//! endpoint.
 
 mod connection;
 mod endpoint;
@@ -25,7 +26,7 @@ use super::state::{Life, Run};
 use crate::link::{self, DialFailure, Event, Handle};
 use crate::trace::{EventKind, digest};
 
-/// Opens the socket of a host; gives its handle and what drives it.
+/// Binds the socket of a host, and returns the endpoint and its driver task.
 pub(super) fn bind(
     run: &Run,
     life: Life,
@@ -75,20 +76,20 @@ struct Shared {
 struct State {
     machine: link::Endpoint,
     ways: KnownWays,
-    /// Where the host was when that was asked last.
+    /// The local address at the last check for address changes.
     told: SocketAddr,
     dials: BTreeMap<Handle, oneshot::Sender<Result<(), DialFailure>>>,
     connections: BTreeMap<Handle, Arc<Waiting>>,
     incoming: VecDeque<Handle>,
-    /// The endpoint's own handle has been dropped.
+    /// Whether the endpoint handle has been dropped.
     released: bool,
-    /// Wakes the driver, while it waits and has nothing to do.
+    /// The waker of the driver while the driver is idle.
     driver: Option<Waker>,
     driver_gone: bool,
 }
 
 impl State {
-    /// Adds what is to be sent by `now` to `transmits`. Gives when something is due next.
+    /// Handles timeouts and appends the outgoing packets to `transmits`. Returns the next deadline.
     fn do_what_is_due(&mut self, now: Instant, transmits: &mut Vec<link::Transmit>) -> Instant {
         self.machine.handle_timeout(now);
         self.ways.due(now, transmits);
@@ -102,7 +103,7 @@ impl State {
         deadline.min(self.ways.next_due(now))
     }
 
-    /// The driver has something to do.
+    /// Wakes the driver if it is idle.
     fn wake_driver(&mut self) {
         if let Some(driver) = self.driver.take() {
             driver.wake();
@@ -110,7 +111,7 @@ impl State {
     }
 }
 
-/// The tasks that wait on one connection, and for what.
+/// The tasks that wait for events on one connection.
 #[derive(Default)]
 struct Waiting {
     opened: Notify,
@@ -160,7 +161,7 @@ impl Shared {
         self.run.lock().monotonic(self.life)
     }
 
-    /// Where the host is now.
+    /// Returns the current address of the endpoint.
     fn address(&self) -> SocketAddr {
         let ip = self.run.lock().places.address_of(self.life.node);
         SocketAddr::new(ip, self.port)
@@ -180,7 +181,8 @@ impl Shared {
     }
 }
 
-/// Carries packets to the machine and from it, until the endpoint is closed or nobody holds it.
+/// Moves packets between the socket and the state machine until the endpoint is closed or all
+/// handles are dropped.
 async fn drive(shared: Arc<Shared>, socket: Socket) {
     let (mut transmits, mut events) = (Vec::new(), Vec::new());
     let mut deadline = Instant::FAR_FUTURE;
@@ -222,7 +224,7 @@ fn dispatch(shared: &Arc<Shared>, event: Event) {
             let mut state = shared.lock();
             state.connections.insert(handle, Arc::default());
             if let Some(dial) = state.dials.remove(&handle) {
-                // A dialer that has given up closes the connection by not taking it.
+                // If the dial has been cancelled, its guard closes the connection.
                 let _ = dial.send(Ok(()));
             }
             return;
@@ -278,11 +280,11 @@ fn dispatch(shared: &Arc<Shared>, event: Event) {
     }
 }
 
-/// Waits until `attempt` gives something, asking again whenever `notify` says that it may.
+/// Waits until `attempt` returns a value, and retries after each notification.
 async fn wait_for<T>(notify: &Notify, mut attempt: impl FnMut() -> Option<T>) -> T {
     loop {
         let mut notified = std::pin::pin!(notify.notified());
-        // Before the attempt, so that nothing that happens in between is missed.
+        // Register before the attempt, so that no notification is missed.
         notified.as_mut().enable();
         if let Some(done) = attempt() {
             return done;

@@ -1,4 +1,5 @@
-//! Ways to peers behind routers, beneath the link machine: as in production, it sends to a made-up address.
+//! Relayed paths to peers behind NATs. As in production, the transport sends to a synthetic
+//! address, and this layer translates it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use smalti_discovery::paths::{
 use super::{Shared, State};
 use crate::link::Transmit;
 
-/// The ways of one endpoint.
+/// The relayed paths of one endpoint.
 pub(super) struct KnownWays {
     table: Table,
     rng: ChaCha8Rng,
@@ -29,7 +30,7 @@ impl KnownWays {
         }
     }
 
-    /// Does what is due.
+    /// Handles the timers that are due, and appends the resulting packets to `transmits`.
     pub(super) fn due(&mut self, now: Instant, transmits: &mut Vec<Transmit>) {
         if !self.table.is_empty() {
             let outgoing = self.table.due(now, || self.rng.next_u64());
@@ -37,7 +38,7 @@ impl KnownWays {
         }
     }
 
-    /// When something is due next.
+    /// Returns the next deadline.
     pub(super) fn next_due(&self, now: Instant) -> Instant {
         match self.table.is_empty() {
             true => Instant::FAR_FUTURE,
@@ -45,7 +46,7 @@ impl KnownWays {
         }
     }
 
-    /// How a packet goes out; `None` where its way is forgotten.
+    /// Translates an outgoing packet. Returns `None` if its path no longer exists.
     pub(super) fn send(&mut self, now: Instant, packet: Transmit) -> Option<Transmit> {
         if !is_made_up(&packet.to) {
             return Some(packet);
@@ -57,7 +58,7 @@ impl KnownWays {
 }
 
 impl State {
-    /// Takes a packet in, which may have come by a way.
+    /// Handles an incoming packet, which may have arrived on a relayed path.
     pub(super) fn receive(
         &mut self,
         now: Instant,
@@ -83,7 +84,7 @@ fn transmit((to, packet, len): Outgoing) -> Transmit {
     Transmit { to, bytes }
 }
 
-/// The ways of an endpoint, for its node.
+/// The handle through which a node manages the relayed paths of its endpoint.
 pub(super) struct SimWays(pub(super) Arc<Shared>);
 
 impl RelayPaths for SimWays {

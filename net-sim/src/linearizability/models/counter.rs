@@ -1,13 +1,17 @@
-//! A number that is added to.
+//! The counter model.
 
 use crate::linearizability::Model;
 
-/// A counter that begins at zero. Additions wrap around.
+/// A model of a counter that starts at zero. Additions wrap on overflow.
+///
+/// See [`Checker`](crate::linearizability::Checker) for an example.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counter;
 
-/// What is done to a [`Counter`]. Each returns the value before it took effect, or nothing (`None`) where the
-/// interface under test does not tell.
+/// An operation on a [`Counter`].
+///
+/// The output is the value before the operation, or `None` if the interface under test does not
+/// report it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CounterOp {
     /// Adds a number.

@@ -1,10 +1,25 @@
-//! Many independent objects, one for each key.
+//! A model of independent objects, one per key.
 
 use std::fmt::Debug;
 
 use crate::linearizability::Model;
 
-/// A map from keys to objects of one model. Each key is checked by itself.
+/// A model of a map whose values all follow the model `M`. Each key is checked separately.
+///
+/// # Examples
+///
+/// ```
+/// use smalti_sim::history::{ClientId, History};
+/// use smalti_sim::linearizability::{Checker, Counter, CounterOp, Keyed, KeyedOp};
+/// use smalti_sim::time::SimTime;
+///
+/// let mut history = History::new();
+/// let op = KeyedOp { key: "visits", op: CounterOp::Get };
+/// let get = history.call(ClientId(1), op, SimTime::ZERO);
+/// history.returned(get, Some(0), SimTime::from_nanos(10));
+///
+/// Checker::new(Keyed::new(Counter)).check(&history).assert_linearizable();
+/// ```
 #[derive(Clone, Debug)]
 pub struct Keyed<K, M> {
     model: M,
@@ -12,7 +27,7 @@ pub struct Keyed<K, M> {
 }
 
 impl<K, M> Keyed<K, M> {
-    /// A map whose objects are all as `model` says.
+    /// Creates a map in which every key follows `model`.
     #[must_use]
     pub const fn new(model: M) -> Self {
         Self {
@@ -22,12 +37,12 @@ impl<K, M> Keyed<K, M> {
     }
 }
 
-/// What is done to one object of a [`Keyed`]. It returns what `Op` returns.
+/// An operation on one key of a [`Keyed`] model. Its output is the output of `Op`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeyedOp<K, Op> {
-    /// Which object.
+    /// The key to access.
     pub key: K,
-    /// What is done to it.
+    /// The operation to apply to that key.
     pub op: Op,
 }
 

@@ -1,19 +1,30 @@
-//! Entries that are appended, and never change.
+//! The append-only log model.
 
 use std::fmt::Debug;
 use std::marker::PhantomData;
 
 use crate::linearizability::Model;
 
-/// A log, empty at first. A state is all entries, so a check takes time and memory with the square of their
-/// number; some thousands are well.
+/// A model of an append-only log that starts empty.
+///
+/// Each state contains all entries, so the time and memory of a check are quadratic in the number
+/// of entries. A few thousand entries are practical.
+///
+/// # Examples
+///
+/// ```
+/// use smalti_sim::linearizability::{Log, LogOp, LogOutput, Model};
+///
+/// let next = Log::new().step(&vec!['a'], &LogOp::Append('b'), Some(&LogOutput::Position(1)));
+/// assert_eq!(next, Some(vec!['a', 'b']));
+/// ```
 #[derive(Clone, Debug)]
 pub struct Log<V> {
     entries: PhantomData<fn(&V)>,
 }
 
 impl<V> Log<V> {
-    /// An empty log.
+    /// Creates a model of an empty log.
     #[must_use]
     pub const fn new() -> Self {
         Self {
@@ -28,23 +39,23 @@ impl<V> Default for Log<V> {
     }
 }
 
-/// What is done to a [`Log`].
+/// An operation on a [`Log`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LogOp<V> {
     /// Appends an entry. Returns [`LogOutput::Position`].
     Append(V),
-    /// Reads the entry at a position, from 0. Returns [`LogOutput::Entry`].
+    /// Reads the entry at a zero-based position. Returns [`LogOutput::Entry`].
     Read(usize),
-    /// Reads how many entries there are. Returns [`LogOutput::Position`], that of the next entry.
+    /// Reads the length of the log. Returns the [`LogOutput::Position`] of the next entry.
     End,
 }
 
-/// What a [`LogOp`] returns.
+/// The output of a [`LogOp`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogOutput<V> {
-    /// A position, from 0.
+    /// A zero-based position.
     Position(usize),
-    /// The entry there, if there is one.
+    /// The entry at the requested position, if any.
     Entry(Option<V>),
 }
 

@@ -1,4 +1,4 @@
-//! Objects that tests often need.
+//! Built-in models of common objects.
 
 mod counter;
 mod keyed;

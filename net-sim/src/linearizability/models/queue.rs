@@ -1,4 +1,4 @@
-//! First in, first out.
+//! The FIFO queue model.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -6,14 +6,24 @@ use std::marker::PhantomData;
 
 use crate::linearizability::Model;
 
-/// A queue without bound, empty at first.
+/// A model of an unbounded FIFO queue that starts empty.
+///
+/// # Examples
+///
+/// ```
+/// use smalti_sim::linearizability::{Model, Queue, QueueOp, QueueOutput};
+///
+/// // Popping the second item first violates FIFO order.
+/// let output = QueueOutput::Popped(Some('b'));
+/// assert_eq!(Queue::new().step(&['a', 'b'].into(), &QueueOp::Pop, Some(&output)), None);
+/// ```
 #[derive(Clone, Debug)]
 pub struct Queue<V> {
     items: PhantomData<fn(&V)>,
 }
 
 impl<V> Queue<V> {
-    /// An empty queue.
+    /// Creates a model of an empty queue.
     #[must_use]
     pub const fn new() -> Self {
         Self { items: PhantomData }
@@ -26,21 +36,21 @@ impl<V> Default for Queue<V> {
     }
 }
 
-/// What is done to a [`Queue`].
+/// An operation on a [`Queue`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum QueueOp<V> {
     /// Adds an item at the end. Returns [`QueueOutput::Done`].
     Push(V),
-    /// Takes the first item. Returns [`QueueOutput::Popped`].
+    /// Removes the first item. Returns [`QueueOutput::Popped`].
     Pop,
 }
 
-/// What a [`QueueOp`] returns.
+/// The output of a [`QueueOp`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum QueueOutput<V> {
-    /// The item is added.
+    /// The item was added.
     Done,
-    /// The item taken, if there was one.
+    /// The removed item, or `None` if the queue was empty.
     Popped(Option<V>),
 }
 

@@ -1,42 +1,46 @@
-//! One value that is read, written and swapped.
+//! The register model.
 
 use std::fmt::Debug;
 
 use crate::linearizability::Model;
 
-/// A register, which holds one value. `Option<V>` makes one that may be empty.
+/// A model of a single value that supports read, write and compare-and-swap.
+///
+/// Use an `Option` as the value type for a register that may be empty. See the [module
+/// documentation](crate::linearizability) for an example.
 #[derive(Clone, Debug)]
 pub struct Register<V> {
     initial: V,
 }
 
 impl<V> Register<V> {
-    /// A register that holds `initial` at first.
+    /// Creates a model of a register with the value `initial`.
     #[must_use]
     pub const fn new(initial: V) -> Self {
         Self { initial }
     }
 }
 
-/// What is done to a [`Register`].
+/// An operation on a [`Register`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RegisterOp<V> {
-    /// Returns [`RegisterOutput::Value`].
+    /// Reads the value. Returns [`RegisterOutput::Value`].
     Read,
-    /// Returns [`RegisterOutput::Done`].
+    /// Writes a value. Returns [`RegisterOutput::Done`].
     Write(V),
-    /// Writes the second value where the register holds the first. Returns [`RegisterOutput::Swapped`].
+    /// Writes the second value if the register holds the first. Returns
+    /// [`RegisterOutput::Swapped`].
     CompareAndSwap(V, V),
 }
 
-/// What a [`RegisterOp`] returns.
+/// The output of a [`RegisterOp`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RegisterOutput<V> {
-    /// The value read.
+    /// The value that was read.
     Value(V),
-    /// The value is written.
+    /// The value was written.
     Done,
-    /// Whether the register held what was expected, and so was written.
+    /// Whether the register held the expected value and was therefore updated.
     Swapped(bool),
 }
 

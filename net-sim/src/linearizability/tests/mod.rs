@@ -1,4 +1,4 @@
-//! Histories whose verdict is known, and what is said about the bad ones.
+//! Tests with histories whose result is known, and tests of the reported counterexamples.
 
 mod random;
 
@@ -8,13 +8,13 @@ use crate::time::SimTime;
 
 type Registers = History<RegisterOp<u32>, RegisterOutput<u32>>;
 
-/// A history of a register from lines such as these:
+/// Parses a register history from lines in this format:
 ///
 /// ```text
 /// 1 w5 0..10         client 1 writes 5, called at 0, returned at 10
-/// 1 w6 11..          the same of unknown outcome
-/// 2 r5 20..30        reads 5
-/// 3 c5>7 31..32 yes  swaps 5 for 7, or `no`: does not find 5
+/// 1 w6 11..          a write with an unknown outcome
+/// 2 r5 20..30        a read that returns 5
+/// 3 c5>7 31..32 yes  a successful swap of 5 for 7 (`no` if the swap fails)
 /// ```
 fn registers(lines: &[&str]) -> Registers {
     enum What {
@@ -74,7 +74,8 @@ fn good(lines: &[&str]) {
     check(lines).assert_linearizable();
 }
 
-/// Checks that `lines` are not linearizable, and that those at `conflict` are why.
+/// Asserts that `lines` are not linearizable, and that the reported conflict consists of the lines
+/// at the indices in `conflict`.
 #[track_caller]
 fn bad(lines: &[&str], conflict: &[usize]) {
     let CheckResult::NotLinearizable(example) = check(lines) else {
@@ -160,7 +161,7 @@ fn a_stale_read_is_found_however_much_lies_around_it() {
     lines.push("4 r5 801..802".to_owned());
     let lines: Vec<_> = lines.iter().map(String::as_str).collect();
     let (write, read) = (0, lines.len() - 1);
-    // Any one of the many reads shows that 5 is gone; which one is not promised.
+    // Any of the many reads proves that 5 was overwritten. The checker may report any one.
     let CheckResult::NotLinearizable(example) = check(&lines) else {
         panic!("the read is stale");
     };
@@ -211,7 +212,7 @@ fn an_unknown_write_does_not_appear_before_its_call_or_twice() {
         &["1 w5 0..", "2 r5 1..2", "2 w6 3..4", "2 r5 5..6"],
         &[1, 2, 3],
     );
-    // Two of them may.
+    // With two unknown writes, the value may appear twice.
     good(&[
         "1 w5 0..",
         "3 w5 0..",
@@ -279,17 +280,17 @@ fn the_text_of_a_counter_example_is_a_timeline() {
         verdict.to_string(),
         "\
 not linearizable: 3 operations conflict
-(whatever became of the other 2)
+(regardless of the other 2)
   client 1  0.000001000..0.000002000  |-|          Write(5) -> Done
   client 2  0.000005000..0.000006000      |-|      Read -> Value(6)
   client 3  0.000007000..0.000008000          |-|  Read -> Value(5)
-the first return that nothing explains:
+first return that cannot be linearized:
   client 3: Read -> Value(5) [0.000007000..0.000008000]
-an order of what came before (3 of 3):
+linearization of the earlier operations (3 of 3):
   client 1: Write(5) -> Done [0.000001000..0.000002000]
   client 2: Write(6) -> Done [0.000001500..0.000004000]
   client 2: Read -> Value(6) [0.000005000..0.000006000]
-the state is then one of:
+possible states at that point:
   6"
     );
 }
@@ -302,7 +303,7 @@ fn a_bad_history_fails_a_test() {
 
 #[test]
 fn what_exceeds_the_budget_is_undecided() {
-    // Additions of unknown outcome: which of them make up the sum is a hard question.
+    // Finding the unknown additions that produce the sum is a subset-sum problem.
     let mut history = History::new();
     for client in 0..40 {
         let id = history.call(
@@ -340,7 +341,7 @@ fn a_violation_counts_more_than_what_is_undecided() {
     };
     assert_eq!(example.key, 1);
     let CheckResult::Undecided { key, .. } = checker.steps_max(0).check(&history) else {
-        panic!("without a step nothing is decided");
+        panic!("a budget of zero steps should be undecided");
     };
     assert_eq!(key, 0);
 }
@@ -364,7 +365,7 @@ fn many_equal_unknown_operations_are_as_easy_as_few() {
     ));
 }
 
-/// Writes of unknown outcome, many known ones, and at last a read of a value that was overwritten.
+/// The history has many unknown and known writes, and ends with a read of an overwritten value.
 #[test]
 fn many_different_unknown_writes_do_not_multiply_the_work() {
     let lost = (0..400).map(|value| format!("{value} w{} {value}..", 1000 + value));
@@ -373,7 +374,7 @@ fn many_different_unknown_writes_do_not_multiply_the_work() {
         let time = 500 + 10 * step;
         lines.push(format!("9001 w{step} {time}..{}", time + 8));
         lines.push(format!("9002 w{} {}..{}", 5000 + step, time + 2, time + 9));
-        // Some of the lost ones show.
+        // Some of the unknown writes are observed.
         let seen = if step % 4 == 0 { 1000 + step } else { step };
         lines.push(format!("9003 r{seen} {}..{}", time + 3, time + 9));
     }

@@ -1,21 +1,21 @@
-//! The checker against one that tries every order, on small random histories.
+//! Compares the checker with a brute-force search on small random histories.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
 
-/// One operation of a random history: client, what, and times.
+/// One operation of a random history.
 #[derive(Clone, Debug)]
 struct Draw<Op, Output> {
     client: u32,
     op: Op,
     called: u64,
     length: u64,
-    /// When it takes effect, of `length`.
+    /// The time at which the operation takes effect, relative to `called`. At most `length`.
     effect: u64,
     is_unknown: bool,
-    /// What it returns instead of what is right.
+    /// An arbitrary output that replaces the correct one.
     lie: Option<Output>,
 }
 
@@ -38,7 +38,7 @@ fn draw<Op: Clone + std::fmt::Debug, Output: Clone + std::fmt::Debug>(
     )
 }
 
-/// The history of `draws`, whose outputs are right but for the lies. `right` gives the output in a state.
+/// Builds the history of `draws`. Outputs are computed by `right`, unless `lie` overrides them.
 fn history<M: Model>(
     model: &M,
     draws: &[Draw<M::Op, M::Output>],
@@ -50,7 +50,7 @@ fn history<M: Model>(
     let mut outputs = vec![None; draws.len()];
     for draw in by_effect {
         let (op, lie) = (&draws[draw].op, &draws[draw].lie);
-        // Half of those whose outcome is unknown never take effect.
+        // Half of the operations with an unknown outcome never take effect.
         if draws[draw].is_unknown && draws[draw].length % 2 == 0 {
             continue;
         }
@@ -82,7 +82,8 @@ fn history<M: Model>(
     history
 }
 
-/// Whether there is an order, by trying all. Those of `operations` that are not `known` may be left out.
+/// Returns whether a linearization exists, by brute force. Operations that are not `known` may be
+/// omitted.
 fn try_all<M: Model>(
     model: &M,
     operations: &[&OperationOf<M>],
@@ -115,7 +116,8 @@ fn try_all<M: Model>(
     false
 }
 
-/// Checks `history` both ways, and that a counter-example is one and has nothing in vain.
+/// Asserts that the checker agrees with brute force, and that any counterexample is valid and
+/// minimal. Returns whether `history` is linearizable.
 fn agree<M: Model>(model: &M, checker: &Checker<M>, history: &HistoryOf<M>) -> bool {
     let operations: Vec<_> = history.operations().collect();
     let initial = model.initial(&model.key(operations[0].op()));
@@ -128,7 +130,7 @@ fn agree<M: Model>(model: &M, checker: &Checker<M>, history: &HistoryOf<M>) -> b
     let expected = has_order(&returned);
     assert_eq!(verdict.is_linearizable(), expected, "{verdict}");
     let CheckResult::NotLinearizable(example) = verdict else {
-        assert!(expected, "nothing so small exceeds the budget");
+        assert!(expected, "a history this small should not exceed the budget");
         return true;
     };
     assert!(example.is_smallest);
@@ -168,7 +170,7 @@ fn register_op() -> impl Strategy<Value = RegisterOp<u32>> {
     ]
 }
 
-/// A lie does not know what it answers, so it also gives outputs that no such operation has.
+/// Generates outputs independently of the operation, so some have the wrong variant.
 fn register_output() -> impl Strategy<Value = RegisterOutput<u32>> {
     prop_oneof![
         4 => (0..4_u32).prop_map(RegisterOutput::Value),
@@ -185,7 +187,7 @@ fn register_answer(state: &u32, op: &RegisterOp<u32>) -> RegisterOutput<u32> {
     }
 }
 
-/// A model without what makes its check faster.
+/// Wraps a model and drops its optimization hints.
 struct Plain<M>(M);
 
 impl<M: Model> Model for Plain<M> {
@@ -283,7 +285,7 @@ proptest! {
     }
 }
 
-/// The comparison would be worth little if nearly all histories were good, or bad.
+/// The comparison would be weak if nearly all histories had the same result.
 #[test]
 fn the_random_histories_are_good_and_bad() {
     use proptest::strategy::ValueTree;

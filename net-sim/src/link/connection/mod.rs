@@ -1,4 +1,4 @@
-//! One connection: its streams, and what goes into packets and comes out of them.
+//! The state of one connection, including its streams and the frames that it sends and receives.
 
 mod recovery;
 
@@ -24,16 +24,16 @@ use super::ranges::Ranges;
 use super::stream::{RecvHalf, SendHalf};
 use super::{CONNECTION_WINDOW, CREDIT_FRACTION, DATAGRAMS_MAX, SEND_WINDOW, STREAMS_MAX};
 
-/// What a packet's own numbers take, at most.
+/// The maximum size of a packet header in bytes.
 const HEADER_LEN: usize = 48;
 
-/// The maximum number of bytes in flight. A fixed window stands in for congestion control.
+/// The maximum number of bytes in flight. A fixed window replaces congestion control.
 const CONGESTION_WINDOW: usize = 512 << 10;
 
-/// For so long one packet waits to be acknowledged, at most.
+/// The maximum delay before a packet is acknowledged.
 const ACK_DELAY_MAX: Duration = Duration::from_millis(25);
 
-/// What concerns the user of a connection.
+/// An event for the user of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::link) enum Notice {
     Opened,
@@ -44,7 +44,7 @@ pub(in crate::link) enum Notice {
     Closed,
 }
 
-/// What a packet carried that must be sent again if it is lost.
+/// A sent frame that must be retransmitted if its packet is lost.
 #[derive(Clone, Debug)]
 enum Sent {
     Stream(u64, Range<u64>, bool),
@@ -69,17 +69,19 @@ struct Stream {
     recv: RecvHalf,
 }
 
-/// What is to be acknowledged. Two packets are at once, and one by itself with the next packet of this end, or after
-/// [`ACK_DELAY_MAX`] (RFC 9000, section 13.2).
+/// The delayed acknowledgement state.
+///
+/// Two packets are acknowledged immediately. A single packet is acknowledged with the next outgoing
+/// packet, or after [`ACK_DELAY_MAX`] (RFC 9000, section 13.2).
 #[derive(Debug, Default)]
 struct Acks {
-    /// When the first of the packets came.
+    /// The arrival time of the oldest packet that awaits an acknowledgement.
     wanted_at: Option<Instant>,
     is_due: bool,
 }
 
 impl Acks {
-    /// A packet is to be acknowledged; without delay where it shows a loss.
+    /// Schedules an acknowledgement. Set `at_once` if the packet indicates a loss.
     const fn want(&mut self, now: Instant, at_once: bool) {
         if self.wanted_at.is_some() {
             self.is_due = true;
@@ -89,7 +91,7 @@ impl Acks {
         self.is_due |= at_once;
     }
 
-    /// Whether to acknowledge now, and for how long that was put off.
+    /// Returns the acknowledgement delay if an acknowledgement should be sent now.
     fn take(&mut self, now: Instant, has_company: bool) -> Option<Duration> {
         let wanted_at = self.wanted_at?;
         let delay = now.since(wanted_at);
@@ -99,7 +101,7 @@ impl Acks {
         })
     }
 
-    /// When it is due to acknowledge.
+    /// Returns the deadline of the pending acknowledgement.
     fn due_at(&self) -> Option<Instant> {
         Some(self.wanted_at? + ACK_DELAY_MAX)
     }
@@ -129,23 +131,24 @@ pub(in crate::link) struct Connection {
     unacknowledged: u64,
     /// The streams whose last write was incomplete.
     blocked: BTreeSet<u64>,
-    /// Bytes received of all streams, how many of them are read or given up, and how many are allowed.
+    /// The number of bytes received on all streams. The next fields count the bytes that were read
+    /// or discarded, and the bytes that the peer may send.
     received_bytes: u64,
     consumed_bytes: u64,
     max_data: u64,
     receive_window: u64,
-    /// Control frames that wait to be sent.
+    /// The control frames waiting to be sent.
     control: VecDeque<Frame>,
     datagrams_out: VecDeque<Bytes>,
     datagrams_in: VecDeque<Bytes>,
-    /// The stream that the next packet begins with, so that all have their turn.
+    /// The stream that the next packet starts with, for round-robin scheduling.
     turn: u64,
     next_number: u64,
-    /// The packets that are not acknowledged, by their numbers.
+    /// The unacknowledged packets, sorted by packet number.
     sent: VecDeque<SentPacket>,
-    /// The packets that were taken for lost last, by their numbers.
+    /// The packets most recently declared lost, sorted by packet number.
     lost: VecDeque<SentPacket>,
-    /// By how many packets one may be late before it is taken for lost.
+    /// The reordering threshold, in packets, at which a packet is declared lost.
     reordering: u64,
     in_flight: usize,
     largest_acknowledged: Option<u64>,
@@ -214,12 +217,12 @@ impl Connection {
         }
     }
 
-    /// The number that follows the latest packet of the peer.
+    /// Returns one more than the highest packet number received from the peer.
     pub(in crate::link) fn received(&self) -> u64 {
         self.received.descending().next().map_or(0, |last| last.end)
     }
 
-    // ------------------------------------------------------------------ the user's side
+    // ---- Application interface ----
 
     pub(in crate::link) fn open(&mut self) -> Option<u64> {
         if self.next_stream / 2 >= self.peer_max_streams {
@@ -299,7 +302,8 @@ impl Connection {
         self.remove_if_done(id);
     }
 
-    /// What became of what was sent: stopped with a code, delivered (`Some(None)`), or open.
+    /// Returns `Some(Some(code))` if the peer stopped the stream, `Some(None)` if all data was
+    /// delivered, and `None` if the stream is still open.
     pub(in crate::link) fn stopped(
         &self,
         id: u64,
@@ -385,12 +389,13 @@ impl Connection {
         self.datagrams_in.pop_front()
     }
 
-    /// 32 bytes for `label` and `context` that both ends derive alike.
+    /// Derives 32 bytes of keying material from `label` and `context`. Both ends get the same
+    /// result.
     pub(in crate::link) fn export(&self, label: &[u8], context: &[u8]) -> [u8; 32] {
         *Digest::of("simulated keying material", &[&self.secret, label, context]).as_bytes()
     }
 
-    /// What tells the peer that the connection is closed.
+    /// Returns the number and the frames of the packet that closes the connection.
     pub(in crate::link) fn close_frames(
         &mut self,
         code: CloseCode,
@@ -418,12 +423,14 @@ impl Connection {
         }
     }
 
-    // ------------------------------------------------------------------ the network's side
+    // ---- Network interface ----
 
-    /// Takes the frames of a packet.
+    /// Processes the frames of a received packet.
     ///
     /// # Errors
-    /// What the peer has broken: the connection is to be closed.
+    ///
+    /// Returns a description of the peer's protocol violation. The caller must close the
+    /// connection.
     pub(in crate::link) fn receive(
         &mut self,
         now: Instant,
@@ -432,7 +439,7 @@ impl Connection {
     ) -> Result<(), &'static str> {
         self.last_heard = now;
         if self.received.contains(number) {
-            // A duplicate: say again what has arrived, and nothing else.
+            // A duplicate packet only triggers another acknowledgement.
             self.acks.want(now, true);
             return Ok(());
         }
@@ -472,7 +479,7 @@ impl Connection {
                 let (stopped, readable) = (stream.recv.stopped, stream.recv.is_readable());
                 self.received_bytes += new;
                 if self.received_bytes > self.max_data {
-                    return Err("more data than was allowed");
+                    return Err("connection flow control limit exceeded");
                 }
                 if stopped {
                     self.consume(new);
@@ -524,20 +531,21 @@ impl Connection {
         Ok(())
     }
 
-    /// The stream that the peer speaks of: nothing where it is over, a new one where the peer opens it.
+    /// Returns the stream that a frame refers to, or `None` if the stream has ended. Creates the
+    /// stream if the peer is opening it.
     fn peer_stream(&mut self, id: u64) -> Result<Option<&mut Stream>, &'static str> {
         let opened_here = id % 2 == self.next_stream % 2;
         if opened_here {
             if id >= self.next_stream {
-                return Err("a stream that was never opened");
+                return Err("frame for a stream that was never opened");
             }
             return Ok(self.streams.get_mut(&id));
         }
         let number = id / 2;
         if number >= self.max_streams {
-            return Err("more streams than were allowed");
+            return Err("stream limit exceeded");
         }
-        // A stream opens all below it.
+        // Opening a stream implicitly opens the peer's streams with lower IDs.
         while self.opened_by_peer <= number {
             let opened = self.opened_by_peer * 2 + id % 2;
             self.opened_by_peer += 1;
@@ -548,12 +556,12 @@ impl Connection {
         Ok(self.streams.get_mut(&id))
     }
 
-    /// Whether control frames wait to be sent, such as credit for what was read.
+    /// Returns whether control frames, such as flow control credit, are waiting to be sent.
     pub(in crate::link) fn has_control(&self) -> bool {
         !self.control.is_empty()
     }
 
-    /// The next packet to send, if there is one.
+    /// Returns the number and the frames of the next packet to send, if any.
     pub(in crate::link) fn poll_frames(&mut self, now: Instant) -> Option<(u64, Vec<Frame>)> {
         if self.closed.is_some() {
             return None;
@@ -625,7 +633,7 @@ impl Connection {
         if !self.streams.values().any(|stream| stream.send.has_unsent()) {
             return;
         }
-        // From where the last packet ended, once around.
+        // Visit each stream once, starting after the last stream served.
         for ids in [self.turn..u64::MAX, 0..self.turn] {
             for (&id, stream) in self.streams.range_mut(ids) {
                 if *room <= STREAM_FRAME_OVERHEAD {
@@ -653,7 +661,7 @@ impl Connection {
         }
     }
 
-    /// `len` more bytes have been read, or never will be.
+    /// Releases the flow control credit for `len` bytes that were read or discarded.
     fn consume(&mut self, len: u64) {
         self.consumed_bytes += len;
         let max = self.consumed_bytes + self.receive_window;

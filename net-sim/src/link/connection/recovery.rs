@@ -1,4 +1,4 @@
-//! What has been sent and not acknowledged: acknowledgements, losses, round trips and timers, after RFC 9002.
+//! Loss recovery, RTT estimation and timers, based on RFC 9002.
 
 use std::collections::VecDeque;
 use std::ops::{Range, RangeInclusive};
@@ -11,26 +11,28 @@ use super::super::packet::Frame;
 use super::super::{IDLE_TIMEOUT, KEEP_ALIVE_INTERVAL};
 use super::{ACK_DELAY_MAX, Connection, Notice, Sent, SentPacket};
 
-/// Packets by which a later acknowledgement outruns one that is then taken for lost (RFC 9002, section 6.1.1), until it
-/// is seen that the path brings them further out of order.
+/// The initial reordering threshold. A packet is declared lost once a packet this many numbers
+/// later is acknowledged (RFC 9002, section 6.1.1). The threshold grows if more reordering is
+/// observed.
 pub(super) const REORDERING_PACKETS: u64 = 3;
-/// The most that this grows to.
+/// The maximum reordering threshold.
 const REORDERING_PACKETS_MAX: u64 = 1_024;
-/// Packets taken for lost whose late acknowledgements are still understood.
+/// The number of lost packets that are retained to recognize late acknowledgements.
 const LOST_KEPT: usize = 1_024;
-/// The round-trip time assumed before any was measured.
+/// The round-trip time assumed before the first sample.
 const RTT_INITIAL: Duration = Duration::from_millis(100);
-/// The finest that timers are; what is added to a probe timeout.
+/// The timer granularity, which is added to the probe timeout.
 const GRANULARITY: Duration = Duration::from_millis(5);
-/// Doublings of the probe timeout, at most.
+/// The maximum number of times that the probe timeout is doubled.
 const BACKOFF_MAX: u32 = 6;
 
-/// Removes the first packet that has one of these numbers. The packets are in the order of their numbers.
+/// Removes and returns the first packet whose number is in `numbers`. `packets` must be sorted by
+/// number.
 fn take_first(
     packets: &mut VecDeque<SentPacket>,
     numbers: &RangeInclusive<u64>,
 ) -> Option<SentPacket> {
-    // Most ranges of an acknowledgement are old news.
+    // Most ranges in an acknowledgement have already been processed.
     if packets.front()?.number > *numbers.end() {
         return None;
     }
@@ -86,9 +88,10 @@ impl Connection {
         }
     }
 
-    /// Takes note of acknowledgements of packets that were taken for lost: they were only out of order, and from now on
-    /// such are waited for. Section 6.1.1 advises this; without it, a path whose latency varies would have almost
-    /// everything sent twice.
+    /// Handles acknowledgements of packets that were declared lost but were only reordered.
+    ///
+    /// Raises the reordering threshold, as section 6.1.1 recommends. Otherwise, almost every packet
+    /// would be sent twice on a path with variable latency.
     fn arrived_late(&mut self, largest: u64, numbers: &RangeInclusive<u64>) {
         while let Some(packet) = take_first(&mut self.lost, numbers) {
             self.reordering =
@@ -128,7 +131,7 @@ impl Connection {
         }
     }
 
-    /// Queues what a packet carried, as far as it still matters.
+    /// Queues the frames of a packet for retransmission, unless they are obsolete.
     pub(super) fn send_again(&mut self, contents: Vec<Sent>) {
         for sent in contents {
             match sent {
@@ -153,7 +156,7 @@ impl Connection {
         }
     }
 
-    /// RFC 9002, section 5.3.
+    /// Updates the RTT estimate (RFC 9002, section 5.3).
     pub(super) fn measure(&mut self, sample: Duration) {
         self.rtt = Some(match self.rtt {
             None => (sample, sample / 2),
@@ -164,8 +167,8 @@ impl Connection {
         });
     }
 
-    /// After how long a packet is taken for lost where a later one was acknowledged: section 6.1.2, with room for
-    /// round trips that vary.
+    /// Returns the age at which a packet is declared lost once a later packet is acknowledged. This
+    /// is the threshold of section 6.1.2, extended to allow for RTT variation.
     fn lateness(&self) -> Duration {
         let (smoothed, variation) = self.rtt.unwrap_or((RTT_INITIAL, RTT_INITIAL / 2));
         (smoothed / 8 * 9).max(smoothed + variation * 4)
@@ -207,7 +210,8 @@ impl Connection {
         Some(next)
     }
 
-    /// When this end says that it is there: where neither has said anything for a while.
+    /// Returns the time of the next keep-alive, which is sent if neither end has sent anything for
+    /// the keep-alive interval.
     fn keep_alive_at(&self) -> Instant {
         self.last_said.max(self.last_heard) + KEEP_ALIVE_INTERVAL
     }
@@ -227,8 +231,8 @@ impl Connection {
             && now >= packet.at + self.probe_timeout()
         {
             self.probes += 1;
-            // What has waited longest goes out again. It is not given up for lost: it may yet be acknowledged,
-            // and show that the path is slower than was thought.
+            // Retransmit the oldest packets without declaring them lost. They may still be
+            // acknowledged, which would show that the RTT is higher than estimated.
             let oldest = self
                 .sent
                 .iter()

@@ -1,4 +1,4 @@
-//! Which connections of an endpoint have something to do, and when.
+//! Tracks the connections of an endpoint that have pending work or timers.
 
 use std::collections::VecDeque;
 
@@ -6,29 +6,30 @@ use smalti_base::time::Instant;
 
 use super::Handle;
 
-/// Keeps an endpoint from looking at all of its connections for each packet.
+/// A work queue and timer list, so that an endpoint need not scan all connections for each packet.
 #[derive(Default)]
 pub(super) struct Agenda {
-    /// Connections that something has happened to, so that they may have something to send. Each is here once.
+    /// The connections that may have something to send, without duplicates.
     touched: VecDeque<Handle>,
-    /// When each connection has something due, and what; the latest first. Busy connections are at the end, where changes move little.
+    /// The next deadline of each connection and its reason, latest first. Busy connections are
+    /// therefore at the end, which makes their updates cheap.
     due: Vec<(Instant, &'static str, Handle)>,
 }
 
 impl Agenda {
-    /// The connection may have something to send.
+    /// Marks a connection as possibly having something to send.
     pub(super) fn touch(&mut self, handle: Handle) {
         if !self.touched.contains(&handle) {
             self.touched.push_back(handle);
         }
     }
 
-    /// The connection that was touched first.
+    /// Returns the first marked connection.
     pub(super) fn touched(&self) -> Option<Handle> {
         self.touched.front().copied()
     }
 
-    /// The connection that was touched first has nothing to send until `due`.
+    /// Unmarks the first marked connection and sets its next deadline to `due`.
     pub(super) fn settle(&mut self, due: Option<(Instant, &'static str)>) {
         let Some(handle) = self.touched.pop_front() else {
             return;
@@ -42,12 +43,12 @@ impl Agenda {
         }
     }
 
-    /// When the next connection has something due, and what.
+    /// Returns the earliest deadline and its reason.
     pub(super) fn next_due(&self) -> Option<(Instant, &'static str)> {
         self.due.last().map(|(at, reason, _)| (*at, *reason))
     }
 
-    /// Touches a connection that has something due by `now`, and gives it.
+    /// Marks and returns a connection whose deadline is at or before `now`.
     pub(super) fn take_due(&mut self, now: Instant) -> Option<Handle> {
         let (.., handle) = self.due.pop_if(|(at, ..)| *at <= now)?;
         self.touch(handle);

@@ -1,4 +1,5 @@
-//! Handshakes: a dialer says who it is and what it wants to speak, and the acceptor answers.
+//! The handshake, in which the dialer sends its identity and protocol, and the acceptor accepts or
+//! refuses.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,11 +14,11 @@ use super::super::connection::Connection;
 use super::super::packet::{Body, ConnectionId};
 use super::{DialFailure, Endpoint, Event, Handle, UNNAMED};
 
-/// How long a dialer waits before it sends its first packet again; each time twice as long.
+/// The initial retransmission timeout of a dial. The timeout doubles after each attempt.
 pub(super) const DIAL_AGAIN: Duration = Duration::from_millis(200);
 
 pub(super) struct Dial {
-    /// `None`: whoever answers.
+    /// The expected peer, or `None` to accept any peer.
     pub(super) peer: Option<PeerId>,
     pub(super) protocol: Arc<str>,
     pub(super) addresses: Vec<SocketAddr>,
@@ -68,7 +69,7 @@ impl Endpoint {
             self.send(handle, to, body);
             return;
         }
-        // A packet that was late: the connection has long been made.
+        // Ignore a delayed packet for a connection that is already established.
         if self.connections.values().any(|connection| {
             (connection.remote, connection.remote_id) == remote && connection.peer == peer
         }) {
@@ -122,7 +123,7 @@ impl Endpoint {
         nonce: [u8; 32],
     ) {
         let Some(dial) = self.dials.get(&handle) else {
-            // Accepted at another address before, or given up.
+            // The dial was already accepted at another address, or has been abandoned.
             let known = self.connections.get(&handle);
             if known.is_none_or(|known| known.remote_id != remote.1) {
                 self.send(handle, remote, Body::Reset);
@@ -140,7 +141,7 @@ impl Endpoint {
         let secret = secret((self.peer_id, dial.nonce), (peer, nonce), &dial.protocol);
         let mut connection =
             Connection::new(Side::Dialer, peer, dial.protocol, remote, secret, now);
-        // Of a packet that was sent again nobody knows which copy was answered.
+        // After a retransmission, the RTT sample would be ambiguous.
         if dial.wait == DIAL_AGAIN {
             connection.set_first_rtt(now.since(dial.begun));
         }
@@ -178,7 +179,7 @@ impl Endpoint {
     }
 }
 
-/// What both ends of a connection, and no other connection, have in common.
+/// Derives a secret that is shared by both ends and unique to the connection.
 fn secret(dialer: (PeerId, [u8; 32]), acceptor: (PeerId, [u8; 32]), protocol: &str) -> [u8; 32] {
     let parts: [&[u8]; 5] = [
         dialer.0.as_bytes(),

@@ -1,4 +1,4 @@
-//! All connections of one node, and which packet belongs to which.
+//! The endpoint, which owns a node's connections and routes packets to them.
 
 mod agenda;
 mod handshake;
@@ -23,38 +23,38 @@ use super::HANDSHAKE_TIMEOUT;
 use super::connection::{Connection, Notice};
 use super::packet::{Body, ConnectionId, Frame, Packet};
 
-/// How a connection is named that has no name yet.
+/// The placeholder for a connection ID that has not been assigned yet.
 const UNNAMED: ConnectionId = ConnectionId(0);
 
-/// Names a connection, or a dial, at this endpoint.
+/// The local identifier of a connection or of a dial in progress.
 pub type Handle = ConnectionId;
 
-/// A packet to be sent.
+/// An outgoing packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transmit {
-    /// Where to.
+    /// The destination address.
     pub to: SocketAddr,
-    /// What.
+    /// The encoded packet.
     pub bytes: Bytes,
 }
 
-/// Why a dial failed.
+/// The reason why a dial failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DialFailure {
-    /// Nobody answered in time.
+    /// No peer responded before the handshake timeout.
     Unreachable,
-    /// The node that answers there is another peer.
+    /// A different peer responded at this address.
     WrongPeer(SocketAddr),
-    /// The peer does not speak the protocol.
+    /// The peer does not support the protocol.
     WrongProtocol,
     /// The endpoint has been closed.
     EndpointClosed,
 }
 
-/// What an endpoint has to say to its user.
+/// An event returned by [`Endpoint::poll_event`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// The dial has become a connection.
+    /// The dial succeeded. The handle now identifies the connection.
     Connected(Handle),
     /// The dial has failed.
     DialFailed(Handle, DialFailure),
@@ -64,7 +64,7 @@ pub enum Event {
     StreamOpened(Handle),
     /// The stream can be read, or has ended.
     Readable(Handle, u64),
-    /// The stream may take more, or wants no more, or all of it has arrived.
+    /// The stream may accept more data, was stopped by the peer, or has been fully delivered.
     Writable(Handle, u64),
     /// More streams may be opened.
     StreamsAllowed(Handle),
@@ -74,13 +74,15 @@ pub enum Event {
     Closed(Handle),
 }
 
-/// A connection that was closed here answers for a while that it is.
+/// A locally closed connection, which repeats its close packet to the peer until `until`.
 struct Draining {
     until: Instant,
     answer: Transmit,
 }
 
-/// The transport of one node. See the [module](super).
+/// The sans-IO transport endpoint of one node.
+///
+/// See the [module documentation](super) for how to drive it.
 pub struct Endpoint {
     peer_id: PeerId,
     protocols: Vec<Arc<str>>,
@@ -96,7 +98,7 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// The endpoint of `peer_id`, where `protocols` may be dialled.
+    /// Creates an endpoint for `peer_id` that accepts connections for `protocols`.
     #[must_use]
     pub fn new(peer_id: PeerId, protocols: Vec<Arc<str>>, rng: ChaCha8Rng) -> Self {
         Self {
@@ -114,8 +116,10 @@ impl Endpoint {
         }
     }
 
-    /// Dials `peer`, or whoever answers first, at all of `addresses` at once, for `protocol`; [`Event::Connected`] or
-    /// [`Event::DialFailed`] tells what became of it.
+    /// Starts connecting to `peer` for `protocol`, trying all `addresses` concurrently.
+    ///
+    /// If `peer` is `None`, connects to the first peer that responds. The outcome is reported as
+    /// [`Event::Connected`] or [`Event::DialFailed`].
     pub fn dial(
         &mut self,
         now: Instant,
@@ -145,18 +149,19 @@ impl Endpoint {
         handle
     }
 
-    /// Gives the dial up. Does nothing where it is over.
+    /// Cancels a dial. Does nothing if the dial has already finished.
     pub fn cancel_dial(&mut self, handle: Handle) {
         self.dials.remove(&handle);
     }
 
-    /// Closes the connection at once.
+    /// Closes the connection immediately and discards its unsent data.
     pub fn close(&mut self, now: Instant, handle: Handle, code: CloseCode, reason: &str) {
         let error = ConnectionError::ClosedLocally { code };
         self.close_with(now, handle, error, code, reason);
     }
 
-    /// Closes all connections and refuses new ones; it is done once [`is_drained`](Self::is_drained).
+    /// Closes all connections and refuses new ones. The shutdown is complete once
+    /// [`is_drained`](Self::is_drained) returns `true`.
     pub fn close_all(&mut self, now: Instant, code: CloseCode) {
         self.closed = true;
         for handle in self.connections.keys().copied().collect::<Vec<_>>() {
@@ -169,13 +174,13 @@ impl Endpoint {
         self.half_open.clear();
     }
 
-    /// Whether the endpoint is closed and has nothing more to tell anyone.
+    /// Returns `true` if the endpoint is closed and all its connections have finished draining.
     #[must_use]
     pub fn is_drained(&self) -> bool {
         self.closed && self.draining.is_empty()
     }
 
-    /// Forgets a closed connection that nobody holds any more.
+    /// Releases the state of a closed connection. Does nothing if the connection is open.
     pub fn forget(&mut self, handle: Handle) {
         if self
             .connections
@@ -186,10 +191,10 @@ impl Endpoint {
         }
     }
 
-    // ------------------------------------------------------------------ one connection
+    // ---- Operations on one connection ----
 
-    /// The peer at the other end, for which protocol, which side has dialled, and where the peer is. `None` where
-    /// the connection is not known.
+    /// Returns the connection's peer, protocol, local side and remote address, or `None` if the
+    /// connection is unknown.
     #[must_use]
     pub fn describe(&self, handle: Handle) -> Option<(PeerId, Arc<str>, Side, SocketAddr)> {
         let connection = self.connections.get(&handle)?;
@@ -202,7 +207,7 @@ impl Endpoint {
         ))
     }
 
-    /// The smoothed round-trip time; zero for a connection that is not known.
+    /// Returns the smoothed round-trip time, or zero if the connection is unknown.
     #[must_use]
     pub fn rtt(&self, handle: Handle) -> Duration {
         self.connections
@@ -210,7 +215,8 @@ impl Endpoint {
             .map_or(Duration::ZERO, Connection::rtt)
     }
 
-    /// The number that follows the latest packet of the peer; zero for a connection that is not known.
+    /// Returns one more than the highest packet number received from the peer, or zero if the
+    /// connection is unknown.
     #[must_use]
     pub fn received(&self, handle: Handle) -> u64 {
         self.connections
@@ -218,7 +224,7 @@ impl Endpoint {
             .map_or(0, Connection::received)
     }
 
-    /// Why the connection is closed; `None` while it is open.
+    /// Returns the reason why the connection was closed, or `None` if it is open.
     #[must_use]
     pub fn close_reason(&self, handle: Handle) -> Option<ConnectionError> {
         match self.connections.get(&handle) {
@@ -229,10 +235,12 @@ impl Endpoint {
         }
     }
 
-    /// 32 bytes for `label` and `context` that both ends derive alike.
+    /// Derives 32 bytes of keying material from `label` and `context`. Both ends get the same
+    /// result.
     ///
     /// # Errors
-    /// Where the connection is not known.
+    ///
+    /// Returns an error if the connection is unknown.
     pub fn export(
         &self,
         handle: Handle,
@@ -247,27 +255,32 @@ impl Endpoint {
         }
     }
 
-    /// Opens a stream; `None` while the peer allows no more.
+    /// Opens a stream and returns its ID, or `None` if the peer's stream limit is reached.
     ///
     /// # Errors
-    /// Once the connection is closed.
+    ///
+    /// Returns an error if the connection is closed.
     pub fn open(&mut self, handle: Handle) -> Result<Option<u64>, ConnectionError> {
         Ok(open_in(&mut self.connections, handle)?.open())
     }
 
-    /// The next stream that the peer has opened.
+    /// Returns the next stream that the peer has opened, if any.
     ///
     /// # Errors
-    /// Once the connection is closed.
+    ///
+    /// Returns an error if the connection is closed.
     pub fn accept(&mut self, handle: Handle) -> Result<Option<u64>, ConnectionError> {
         Ok(open_in(&mut self.connections, handle)?.accept())
     }
 
-    /// Writes to a stream as [`SendStream::poll_write`](smalti_core::runtime::SendStream::poll_write) does;
-    /// zero where there is no room.
+    /// Writes to a stream like
+    /// [`SendStream::poll_write`](smalti_core::runtime::SendStream::poll_write). Returns the number
+    /// of bytes accepted, which is zero if flow control blocks the stream.
     ///
     /// # Errors
-    /// Where the stream takes nothing any more.
+    ///
+    /// Returns an error if the stream was finished, reset or stopped, or if the connection is
+    /// closed. Nothing is written in that case.
     pub fn write(
         &mut self,
         handle: Handle,
@@ -277,24 +290,26 @@ impl Endpoint {
         self.alive(handle)?.write(stream, chunks)
     }
 
-    /// Says that no more follows on the stream.
+    /// Marks the end of the data on a stream.
     pub fn finish(&mut self, handle: Handle, stream: u64) {
         if let Ok(connection) = self.alive(handle) {
             connection.finish(stream);
         }
     }
 
-    /// Abandons what the stream still has to send.
+    /// Resets a stream and discards its undelivered data.
     pub fn reset(&mut self, handle: Handle, stream: u64, code: CloseCode) {
         if let Ok(connection) = self.alive(handle) {
             connection.reset(stream, code);
         }
     }
 
-    /// Whether the stream is stopped by the peer (`Some(Some(code))`) or delivered (`Some(None)`).
+    /// Returns `Some(Some(code))` if the peer stopped the stream, `Some(None)` if all data was
+    /// delivered, and `None` otherwise.
     ///
     /// # Errors
-    /// Where the connection is closed, or the stream was reset here.
+    ///
+    /// Returns an error if the connection is closed or the stream was reset locally.
     pub fn stopped(
         &mut self,
         handle: Handle,
@@ -303,11 +318,14 @@ impl Endpoint {
         open_in(&mut self.connections, handle)?.stopped(stream)
     }
 
-    /// Reads from a stream as [`RecvStream::poll_read`](smalti_core::runtime::RecvStream::poll_read) does;
-    /// `None` where nothing is there yet, `Some(None)` at the end.
+    /// Reads from a stream like
+    /// [`RecvStream::poll_read`](smalti_core::runtime::RecvStream::poll_read). Returns `None` if no
+    /// data is available yet, and `Some(None)` at the end of the stream.
     ///
     /// # Errors
-    /// Where nothing more will arrive.
+    ///
+    /// Returns an error if the stream was reset or stopped, or if the connection closed before the
+    /// whole stream arrived.
     pub fn read(
         &mut self,
         handle: Handle,
@@ -328,17 +346,19 @@ impl Endpoint {
         read
     }
 
-    /// Tells the peer to send no more on the stream.
+    /// Requests that the peer stop sending on a stream.
     pub fn stop(&mut self, handle: Handle, stream: u64, code: CloseCode) {
         if let Ok(connection) = self.alive(handle) {
             connection.stop(stream, code);
         }
     }
 
-    /// Sends a datagram.
+    /// Queues an unreliable datagram.
     ///
     /// # Errors
-    /// Where it is too long or the connection is closed.
+    ///
+    /// Returns an error if the datagram exceeds [`DATAGRAM_LEN_MAX`](super::DATAGRAM_LEN_MAX) or
+    /// the connection is closed. The datagram is not sent in that case.
     pub fn send_datagram(
         &mut self,
         handle: Handle,
@@ -347,17 +367,18 @@ impl Endpoint {
         self.alive(handle)?.send_datagram(datagram)
     }
 
-    /// The next datagram that has arrived.
+    /// Returns the next received datagram, if any.
     ///
     /// # Errors
-    /// Once the connection is closed.
+    ///
+    /// Returns an error if the connection is closed.
     pub fn read_datagram(&mut self, handle: Handle) -> Result<Option<Bytes>, ConnectionError> {
         Ok(open_in(&mut self.connections, handle)?.read_datagram())
     }
 
-    // ------------------------------------------------------------------ the driver's side
+    // ---- Driver interface ----
 
-    /// A packet has arrived from `from`. What cannot be read is dropped.
+    /// Processes a packet received from `from`. Packets that cannot be decoded are dropped.
     pub fn handle_packet(&mut self, now: Instant, from: SocketAddr, bytes: &[u8]) {
         let Some(packet) = Packet::decode(bytes) else {
             return;
@@ -401,7 +422,9 @@ impl Endpoint {
         }
     }
 
-    /// When [`handle_timeout`](Self::handle_timeout) is to be called, and why, once there is [nothing to send](Self::poll_transmit) any more.
+    /// Returns the time at which to call [`handle_timeout`](Self::handle_timeout), and the reason.
+    ///
+    /// The result is valid only after [`poll_transmit`](Self::poll_transmit) has returned `None`.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         if self.is_settled() {
@@ -421,7 +444,7 @@ impl Endpoint {
         all.min_by_key(|(at, _)| *at)
     }
 
-    /// Does what has become due.
+    /// Processes all timers that have expired by `now`.
     pub fn handle_timeout(&mut self, now: Instant) {
         if !self.is_settled() {
             self.handle_timeout_of_unsettled(now);
@@ -434,7 +457,7 @@ impl Endpoint {
         }
     }
 
-    /// Whether no connection is being opened or closed.
+    /// Returns whether no connection is being opened or closed.
     fn is_settled(&self) -> bool {
         self.dials.is_empty() && self.half_open.is_empty() && self.draining.is_empty()
     }
@@ -465,13 +488,14 @@ impl Endpoint {
         }
     }
 
-    /// Whether [`poll_transmit`](Self::poll_transmit) or [`poll_event`](Self::poll_event) may give something.
+    /// Returns `true` if [`poll_transmit`](Self::poll_transmit) or [`poll_event`](Self::poll_event)
+    /// may return something.
     #[must_use]
     pub fn has_output(&self) -> bool {
         self.agenda.touched().is_some() || !self.transmits.is_empty() || !self.events.is_empty()
     }
 
-    /// The next packet to send.
+    /// Returns the next packet to send, if any.
     pub fn poll_transmit(&mut self, now: Instant) -> Option<Transmit> {
         if let Some(transmit) = self.transmits.pop_front() {
             return Some(transmit);
@@ -497,12 +521,12 @@ impl Endpoint {
         None
     }
 
-    /// The next thing to tell the user.
+    /// Returns the next event, if any.
     pub fn poll_event(&mut self) -> Option<Event> {
         self.events.pop_front()
     }
 
-    // ------------------------------------------------------------------ within
+    // ---- Internals ----
 
     fn receive_data(
         &mut self,
@@ -529,8 +553,8 @@ impl Endpoint {
             self.connections.insert(handle, connection);
             self.events.push_back(Event::Incoming(handle));
         }
-        // A peer that says farewell needs no answer. Two ends that have both closed would answer each other without end, and ever faster
-        // where the network doubles packets (RFC 9000, section 10.2.2).
+        // Never reply to a close frame. Two ends that have both closed would reply to each other
+        // forever, at a growing rate if the network duplicates packets (RFC 9000, section 10.2.2).
         let is_farewell = || {
             frames
                 .iter()
@@ -552,7 +576,7 @@ impl Endpoint {
         if connection.closed.is_some() {
             return;
         }
-        // As in QUIC, who has dialled may move, and an acceptor may not (RFC 9000, section 9).
+        // As in QUIC, only the dialer may migrate to a new address (RFC 9000, section 9).
         if connection.side == Side::Dialer && connection.remote != remote.0 {
             return;
         }
@@ -622,7 +646,7 @@ impl Endpoint {
         self.transmits.push_back(Transmit { to: to.0, bytes });
     }
 
-    /// An open connection, for a change after which it may have something to send.
+    /// Returns an open connection and marks it as possibly having something to send.
     fn alive(&mut self, handle: Handle) -> Result<&mut Connection, ConnectionError> {
         let connection = open_in(&mut self.connections, handle)?;
         self.agenda.touch(handle);
@@ -640,7 +664,7 @@ impl Endpoint {
     }
 }
 
-/// The connection, or why it is closed.
+/// Returns the connection if it is open, or its close reason otherwise.
 fn open_in(
     connections: &mut BTreeMap<Handle, Connection>,
     handle: Handle,

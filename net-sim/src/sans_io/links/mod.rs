@@ -1,4 +1,4 @@
-//! Reliable links between two nodes, as a stream of QUIC is reliable.
+//! Reliable, ordered links between two nodes, modelled on QUIC streams.
 
 mod silence;
 mod types;
@@ -16,24 +16,40 @@ struct Slot<P> {
     link: Option<Link<P>>,
 }
 
-/// All links of a network: reliable, as a stream of QUIC is.
+/// A network of reliable, ordered links that carry messages of type `P`.
 ///
-/// What is sent on a link arrives once and in order, or the link closes and all that has not arrived is
-/// gone. So loss shows as delay, and a partition as silence: an end that has heard nothing for
-/// [`LinkConfig::idle_timeout`] closes, each end by itself. With one direction cut, the end that hears
-/// nothing closes first, and the other only once that one has fallen silent. A crashed node says nothing;
-/// what it had put on the wire still arrives. Once it has started again, its peers' packets are answered by
-/// a reset, so that they learn of it at once. Two links keep no order between them.
+/// # Guarantees
 ///
-/// An [`Environment`](super::Environment) that uses links gives their events back to them
-/// ([`Links::handle`]), tells them of faults ([`Links::fault`]), and hands what they have for a machine to
-/// that machine:
+/// - Messages on a link arrive exactly once and in order, so packet loss appears as delay. If the
+///   link closes, undelivered messages are lost.
+/// - There is no ordering between links.
+/// - Each end closes independently after receiving nothing for [`LinkConfig::idle_timeout`]. In a
+///   one-way partition, the end that cannot receive closes first, and the other end times out
+///   later.
+/// - A crashed node sends no close notification, but its messages in flight still arrive. After a
+///   restart, the node resets its old links, so its peers do not have to wait for the timeout.
 ///
-/// ```text
-/// fn event(&mut self, event: LinkEvent<Message>, context: &mut Context<Input, LinkEvent<Message>>) {
-///     if let Some((node, input)) = self.links.handle(event, context) {
-///         context.deliver(node, Input::Link(input));
+/// # Examples
+///
+/// An [`Environment`](super::Environment) that uses links must pass their events to
+/// [`Links::handle`], deliver the resulting inputs, and report faults to [`Links::fault`].
+///
+/// ```
+/// use smalti_sim::faults::Fault;
+/// use smalti_sim::sans_io::{Context, LinkEvent, LinkInput, Links};
+///
+/// type LinkContext = Context<LinkInput<u64>, LinkEvent<u64>>;
+///
+/// // Call this from `Environment::event`.
+/// fn on_event(links: &mut Links<u64>, event: LinkEvent<u64>, context: &mut LinkContext) {
+///     if let Some((node, input)) = links.handle(event, context) {
+///         context.deliver(node, input);
 ///     }
+/// }
+///
+/// // Call this from `Environment::fault`.
+/// fn on_fault(links: &mut Links<u64>, fault: &Fault, context: &mut LinkContext) {
+///     links.fault(fault, context);
 /// }
 /// ```
 pub struct Links<P> {
@@ -55,7 +71,7 @@ impl<P> Default for Links<P> {
 }
 
 impl<P> Links<P> {
-    /// No links yet.
+    /// Creates a network with no links.
     #[must_use]
     pub const fn new(config: LinkConfig) -> Self {
         Self {
@@ -65,20 +81,22 @@ impl<P> Links<P> {
         }
     }
 
-    /// How many links at least one end of which is open.
+    /// Returns the number of links that are not yet closed at both ends.
     #[must_use]
     pub const fn len(&self) -> usize {
         self.slots.len() - self.free.len()
     }
 
-    /// Whether no link is open.
+    /// Returns `true` if all links are closed.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Lets `from` dial `to`. `from` hears of it by [`LinkInput::Opened`] or [`LinkInput::Failed`]; what it
-    /// sends before waits. A node does not reach itself.
+    /// Starts opening a link from `from` to `to`.
+    ///
+    /// `from` later receives [`LinkInput::Opened`] or [`LinkInput::Failed`]. Messages that it sends
+    /// before then are queued. A link from a node to itself always fails.
     pub fn connect<I, T: From<LinkEvent<P>>>(
         &mut self,
         from: NodeIndex,
@@ -99,7 +117,7 @@ impl<P> Links<P> {
                 }
             }
             None => {
-                let slot = u32::try_from(self.slots.len()).expect("there are four billion links");
+                let slot = u32::try_from(self.slots.len()).expect("there are fewer than 2^32 links");
                 self.slots.push(Slot {
                     unique: 0,
                     link: Some(link),
@@ -115,8 +133,10 @@ impl<P> Links<P> {
         id
     }
 
-    /// Sends `message`, which takes `len` bytes, from `node` to the other end. Nothing happens where the
-    /// link is closed at this end.
+    /// Sends `message`, with a size of `len` bytes, from `node` to the other end of the link.
+    ///
+    /// Does nothing if the link is closed at `node`. Closes the link if [`LinkConfig::queue_max`]
+    /// messages are already in flight.
     pub fn send<I, T: From<LinkEvent<P>>>(
         &mut self,
         id: LinkId,
@@ -151,7 +171,8 @@ impl<P> Links<P> {
         self.transmit(id, other(end), Item::Message(message), len, context);
     }
 
-    /// Closes the link at `node`, once all that it has sent has arrived. It hears nothing more of it.
+    /// Closes the link gracefully at `node`. The peer receives all earlier messages and then
+    /// [`LinkInput::Finished`]. `node` receives no further inputs for the link.
     pub fn finish<I, T: From<LinkEvent<P>>>(
         &mut self,
         id: LinkId,
@@ -165,8 +186,8 @@ impl<P> Links<P> {
         self.leave(id, end, State::Left);
     }
 
-    /// Closes the link at `node`, which hears nothing more of it. What it has sent arrives unless the news
-    /// of the closing overtakes it.
+    /// Closes the link immediately at `node`, which receives no further inputs for it. Messages in
+    /// flight are lost if the close notification overtakes them.
     pub fn close<I, T: From<LinkEvent<P>>>(
         &mut self,
         id: LinkId,
@@ -180,7 +201,7 @@ impl<P> Links<P> {
         }
     }
 
-    /// Lets an event of the links happen: gives what it brings to which node.
+    /// Processes a link event, and returns the resulting input and its destination node, if any.
     pub fn handle<I, T: From<LinkEvent<P>>>(
         &mut self,
         event: LinkEvent<P>,
@@ -200,7 +221,8 @@ impl<P> Links<P> {
                     return None;
                 }
                 if leaves > there.sender_gone {
-                    // Its sender had gone by then: neither it nor what follows it arrives.
+                    // The sender crashed before this item was transmitted, so it and all later
+                    // items are lost.
                     there.lose_all_under_way();
                     self.remove_if_closed(link);
                     return None;
@@ -225,13 +247,13 @@ impl<P> Links<P> {
                 }
                 self.end_closed(link, end, reason, State::Left)
             }
-            LinkEvent::Silence { link, end, silence } => {
+            LinkEvent::Silence { link, end, silence: epoch } => {
                 let here = &self.link_mut(link)?.ends[end as usize];
-                if !here.silent || here.silence != silence || here.state.is_closed() {
+                if !here.silent || here.silence != epoch || here.state.is_closed() {
                     return None;
                 }
                 let input = self.end_closed(link, end, LinkClosed::TimedOut, State::Gone);
-                // It closes without a word, which the other end does not know.
+                // A timeout sends no notification, so the other end must time out too.
                 self.look_for_silence(link, context);
                 input
             }
@@ -247,7 +269,7 @@ impl<P> Links<P> {
         }
     }
 
-    /// Tells the links of a fault that has struck.
+    /// Updates the links after a fault has been injected.
     pub fn fault<I, T: From<LinkEvent<P>>>(&mut self, fault: &Fault, context: &mut Context<I, T>) {
         match fault {
             Fault::Crash(node) => self.crashed(*node, context),
@@ -301,7 +323,7 @@ impl<P> Links<P> {
             && dialer == State::Waiting
             && (!context.is_up(node) || context.is_paused(node))
         {
-            // Nobody answers, so it is sent again.
+            // The acceptor is down or paused, so retry the dial.
             let now = context.now();
             let again = LinkEvent::Arrival {
                 link: id,
@@ -341,7 +363,7 @@ impl<P> Links<P> {
         }
     }
 
-    /// Sends `item` towards `end`.
+    /// Sends `item` to `end`.
     fn transmit<I, T: From<LinkEvent<P>>>(
         &mut self,
         id: LinkId,
@@ -376,7 +398,7 @@ impl<P> Links<P> {
             && !matches!(item, Item::Dial);
         let from = link.ends[other(end) as usize].node;
         let there = &mut link.ends[end as usize];
-        // Behind what is held up there is no way past.
+        // To preserve order, an item must queue behind any blocked items.
         if not_open || !there.held_up.is_empty() || context.faults.is_partitioned(from, there.node)
         {
             there.held_up.insert(sequence, (item, len));
@@ -397,7 +419,7 @@ impl<P> Links<P> {
         context.schedule(at, arrival.into());
     }
 
-    /// Sends what was held up on its way to `end`, as far as nothing holds it up any more.
+    /// Sends the blocked items for `end`. Items that still cannot be sent are queued again.
     fn release_held_up<I, T: From<LinkEvent<P>>>(
         &mut self,
         id: LinkId,
@@ -412,7 +434,7 @@ impl<P> Links<P> {
         }
     }
 
-    /// Sends word to the other end that `end` closes; gives what `end` is then.
+    /// Notifies the other end that `end` is closing, and returns the new state for `end`.
     fn send_word<I, T: From<LinkEvent<P>>>(
         &mut self,
         id: LinkId,
@@ -429,10 +451,10 @@ impl<P> Links<P> {
         );
         let refuses = end == ACCEPTOR && link.ends[DIALER as usize].state == State::Waiting;
         if refuses {
-            // The dialer must not be told before that it was accepted.
+            // Discard the pending accept, so that the dialer sees only the refusal.
             link.ends[DIALER as usize].lose_all_under_way();
         }
-        // Word of a closing is sent once: where the way is cut, nobody hears of it.
+        // The close notification is sent only once, so a partition drops it.
         if context.faults.is_partitioned(from, to) {
             return State::Gone;
         }
@@ -449,7 +471,7 @@ impl<P> Links<P> {
         State::Left
     }
 
-    /// `end` learns that the link is closed.
+    /// Closes `end` and returns the input that notifies its node, if any.
     fn end_closed(
         &mut self,
         id: LinkId,
@@ -472,7 +494,7 @@ impl<P> Links<P> {
         }
     }
 
-    /// `end` has nothing more to do with the link.
+    /// Moves `end` to a closed state and discards everything in flight to it.
     fn leave(&mut self, id: LinkId, end: u8, left: State) {
         if let Some(link) = self.link_mut(id) {
             link.ends[end as usize].state = left;
@@ -484,8 +506,8 @@ impl<P> Links<P> {
     fn remove_if_closed(&mut self, id: LinkId) {
         let closed = |link: &mut Link<P>| {
             let [dialer, acceptor] = &link.ends;
-            // An acceptor that has never heard of the link may still be told, unless nothing is on its
-            // way to it.
+            // An acceptor that has not seen the link yet may still receive the dial, unless nothing
+            // is in flight to it.
             dialer.state.is_closed()
                 && (acceptor.state.is_closed()
                     || acceptor.state == State::Waiting && acceptor.under_way == 0)
@@ -505,7 +527,7 @@ impl<P> Links<P> {
         }
     }
 
-    /// Which end of the link is at `node`, where it has not left.
+    /// Returns the end of the link at `node`, unless that end is closed.
     fn end_of(&mut self, id: LinkId, node: NodeIndex) -> Option<u8> {
         let link = self.link_mut(id)?;
         let is_here = |end: u8| {

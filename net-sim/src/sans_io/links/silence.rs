@@ -1,4 +1,4 @@
-//! What happens to links when an end falls silent: crashes, pauses, cuts, and what comes after them.
+//! Idle timeouts and resets of links after crashes, pauses and partitions.
 
 use super::super::Context;
 use super::Links;
@@ -21,7 +21,7 @@ impl<P> Links<P> {
             if here.node != node || here.state == State::Gone {
                 continue;
             }
-            // An acceptor that has not heard of the link may still, in its next life.
+            // An acceptor that has not seen the link yet may still accept it after a restart.
             if here.state == State::Waiting && end == ACCEPTOR {
                 continue;
             }
@@ -34,7 +34,7 @@ impl<P> Links<P> {
         }
     }
 
-    /// A node that has started again answers for its former life that it is gone.
+    /// Resets the links that a restarted node had in an earlier boot.
     pub(super) fn restarted<I, T: From<LinkEvent<P>>>(
         &mut self,
         node: NodeIndex,
@@ -51,7 +51,7 @@ impl<P> Links<P> {
         }
     }
 
-    /// `end` goes on sending to one that knows nothing of the link, and is told so.
+    /// Sends a reset to `end`, whose peer no longer has any state for the link.
     pub(super) fn reset<I, T: From<LinkEvent<P>>>(
         &mut self,
         id: LinkId,
@@ -71,7 +71,7 @@ impl<P> Links<P> {
             return;
         }
         let round_trip = context.faults.latency(to, from) + context.faults.latency(from, to);
-        // It comes from the node's present life, or from one that is well: no crash before takes it away.
+        // The reset comes from a running node, so an earlier crash must not cancel it.
         let (at, leaves) = (context.now() + round_trip, SimTime::ZERO);
         let gone = LinkEvent::Gone {
             link: id,
@@ -87,7 +87,7 @@ impl<P> Links<P> {
             if end == DIALER {
                 self.look_for_silence(id, context);
             }
-            // An end whose peer has timed out while the path was cut is told so now.
+            // If the peer timed out during a partition, reset this end now.
             if self.link_mut(id).is_some_and(|link| {
                 let peer = &link.ends[other(end) as usize];
                 peer.state == State::Gone && context.is_up(peer.node)
@@ -97,7 +97,8 @@ impl<P> Links<P> {
         }
     }
 
-    /// Notes for both ends whether they hear anything, and when that lasts too long.
+    /// Updates whether each end is receiving traffic, and starts the idle timer of an end that is
+    /// not.
     pub(super) fn look_for_silence<I, T: From<LinkEvent<P>>>(
         &mut self,
         id: LinkId,

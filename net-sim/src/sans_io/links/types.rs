@@ -1,4 +1,4 @@
-//! What links are made of, and what they have to say.
+//! The configuration, inputs and internal state of links.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,16 +6,16 @@ use std::time::Duration;
 use crate::NodeIndex;
 use crate::time::SimTime;
 
-/// How links behave. The defaults are those of the real transport.
+/// The timeouts and limits of [`Links`](super::Links). The defaults match the real transport.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LinkConfig {
-    /// Silence after which an end closes its link. Live links are never silent: ends without anything to
-    /// say keep them alive. Default 10 s.
+    /// The time after which an end that receives nothing closes its link. Idle links to a reachable
+    /// peer stay open because of keep-alives. The default is 10 seconds.
     pub idle_timeout: Duration,
-    /// How long a node tries to reach another. Default 5 s.
+    /// The time allowed for opening a link. The default is 5 seconds.
     pub connect_timeout: Duration,
-    /// Messages that wait in one direction of a link, at most; the sender of one more closes the link, as a
-    /// worker does whose peer does not keep up. Default 1,024.
+    /// The maximum number of messages in flight in one direction. Sending more closes the link,
+    /// just as a real node disconnects a peer that cannot keep up. The default is 1,024.
     pub queue_max: usize,
 }
 
@@ -29,7 +29,7 @@ impl Default for LinkConfig {
     }
 }
 
-/// Names a link, at both of its ends and in this run alone.
+/// The identifier of a link. It is the same at both ends and is valid only within one run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LinkId {
     pub(super) slot: u32,
@@ -43,44 +43,46 @@ impl LinkId {
     }
 }
 
-/// Why a link closed, or never opened.
+/// The reason why a link closed or failed to open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum LinkClosed {
-    /// The other end closed it.
+    /// The peer closed the link.
     ByPeer,
-    /// Nothing was heard from the other end for too long.
+    /// Nothing was received from the peer within the idle timeout.
     TimedOut,
-    /// The other end knows nothing of the link: it has started again, or has timed out.
+    /// The peer has no state for the link, because it restarted or timed out.
     Reset,
-    /// More messages waited than may.
+    /// The number of messages in flight exceeded [`LinkConfig::queue_max`].
     Overflow,
-    /// The other end closed it instead of accepting it.
+    /// The peer closed the link instead of accepting it.
     Refused,
-    /// The other end was not reached in time.
+    /// The peer was not reached within the connect timeout.
     Unreachable,
 }
 
-/// What a link has for the machine at one of its ends.
+/// An input for the state machine at one end of a link. Each variant identifies the link and the
+/// peer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum LinkInput<P> {
-    /// The peer has opened a link to this node. It is open; closing it now refuses it.
+    /// The peer opened a link to this node. Closing the link immediately refuses it.
     Incoming(LinkId, NodeIndex),
-    /// The link that this node asked for is open.
+    /// The link that this node requested is open.
     Opened(LinkId, NodeIndex),
-    /// The link that this node asked for did not open.
+    /// The link that this node requested failed to open.
     Failed(LinkId, NodeIndex, LinkClosed),
-    /// The peer has sent something.
+    /// A message arrived from the peer.
     Message(LinkId, NodeIndex, P),
-    /// The peer has said all it had to say and closed the link in order; all of it has arrived.
+    /// The peer closed the link gracefully, and all its messages have been delivered.
     Finished(LinkId, NodeIndex),
-    /// The link has closed; what was not received by now never will be.
+    /// The link closed. Undelivered messages are lost.
     Closed(LinkId, NodeIndex, LinkClosed),
 }
 
-/// What links schedule for themselves.
+/// An internal event of [`Links`](super::Links). Pass it to
+/// [`Links::handle`](super::Links::handle).
 #[derive(Clone, Debug)]
 pub enum LinkEvent<P> {
-    /// Something arrives at one end.
+    /// An item arrives at one end.
     #[doc(hidden)]
     Arrival {
         link: LinkId,
@@ -90,7 +92,7 @@ pub enum LinkEvent<P> {
         sequence: u64,
         item: Item<P>,
     },
-    /// One end learns that the link is closed.
+    /// A close notification arrives at one end.
     #[doc(hidden)]
     Gone {
         link: LinkId,
@@ -98,15 +100,15 @@ pub enum LinkEvent<P> {
         leaves: SimTime,
         reason: LinkClosed,
     },
-    /// One end may have heard nothing for too long.
+    /// The idle timer of one end expires.
     #[doc(hidden)]
     Silence { link: LinkId, end: u8, silence: u32 },
-    /// The dialer has waited long enough.
+    /// The connect timeout expires.
     #[doc(hidden)]
     ConnectTimeout { link: LinkId },
 }
 
-/// What travels on a link.
+/// The unit of transmission on a link.
 #[doc(hidden)]
 #[derive(Clone, Debug)]
 pub enum Item<P> {
@@ -116,7 +118,7 @@ pub enum Item<P> {
     Finish,
 }
 
-/// How long a dialer waits before it tries again to reach a node that does not answer.
+/// The interval between attempts to dial an unresponsive node.
 pub(super) const DIAL_AGAIN: Duration = Duration::from_millis(500);
 
 pub(super) const DIALER: u8 = 0;
@@ -124,12 +126,12 @@ pub(super) const ACCEPTOR: u8 = 1;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
-    /// Has not heard of the link yet (the acceptor), or not whether it is accepted (the dialer).
+    /// The acceptor has not received the dial, or the dialer has not received the accept.
     Waiting,
     Open,
-    /// Has left, and word of it is on its way.
+    /// Closed, and a notification was sent to the peer.
     Left,
-    /// Has left without a word.
+    /// Closed without notifying the peer.
     Gone,
 }
 
@@ -139,28 +141,29 @@ impl State {
     }
 }
 
-/// One end, and the direction towards it.
+/// One end of a link, including the traffic in flight to it.
 pub(super) struct End<P> {
     pub(super) node: NodeIndex,
     pub(super) life: u32,
     pub(super) state: State,
-    /// Arrivals keep their order: none is before this.
+    /// The latest scheduled arrival. To preserve order, no later item arrives before this time.
     pub(super) last_arrival: SimTime,
-    /// Since when the way here is cut.
+    /// The time since which the path to this end has been partitioned.
     pub(super) cut_since: Option<SimTime>,
-    /// What a cut, or waiting for the link to open, holds up on its way here, by sequence.
+    /// The items for this end that are blocked by a partition or by the handshake, keyed by
+    /// sequence number.
     pub(super) held_up: BTreeMap<u64, (Item<P>, usize)>,
     pub(super) next_sequence: u64,
-    /// What is on its way here, held up or not.
+    /// The number of items in flight to this end, including blocked ones.
     pub(super) under_way: usize,
-    /// Raised when what was on its way is lost, so that its arrivals are void.
+    /// A counter that is incremented to invalidate the scheduled arrivals.
     pub(super) batch: u32,
-    /// Whether this end has sent more than may wait, and is about to be told so.
+    /// Whether this end exceeded the queue limit and is about to be closed.
     pub(super) overflowed: bool,
-    /// Whether nothing is heard here, and how often that has changed.
+    /// Whether this end receives no traffic. `silence` counts the changes, to detect stale timers.
     pub(super) silent: bool,
     pub(super) silence: u32,
-    /// When the sender went silent for good: what would have left after that does not arrive.
+    /// The time at which the sender crashed. Items that would have been transmitted later are lost.
     pub(super) sender_gone: SimTime,
 }
 
@@ -183,7 +186,7 @@ impl<P> End<P> {
         }
     }
 
-    /// Nothing that is on its way here arrives.
+    /// Discards everything in flight to this end.
     pub(super) fn lose_all_under_way(&mut self) {
         self.batch += 1;
         self.under_way = 0;

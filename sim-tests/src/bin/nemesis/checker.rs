@@ -1,5 +1,7 @@
-//! Judges a history. It knows nothing of Smalti: values go in, each written once, none is ever removed, and a strong read
-//! sees all that anybody knew before it began.
+//! A black-box checker for the history of a grow-only set.
+//!
+//! Each value is written once and is never removed. A strong read must return every value that was
+//! acknowledged or read before the read began.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -7,26 +9,26 @@ use std::time::Duration;
 
 use crate::history::{Entry, Event, Ranges, contains};
 
-/// How many values a finding names.
+/// The number of example values in a violation message.
 const EXAMPLES: usize = 3;
 
-/// What a history has shown.
+/// The result of checking a history.
 #[derive(Debug, Default)]
 pub(crate) struct Findings {
-    /// Writes and strong reads that were begun.
+    /// The number of writes and strong reads that were started.
     pub(crate) operations: usize,
-    /// Writes that were acknowledged.
+    /// The number of acknowledged writes.
     pub(crate) acknowledged: usize,
-    /// Acknowledged values that a client which runs at the end does not see.
+    /// The acknowledged values that are missing from the final read of a running client.
     pub(crate) lost: BTreeSet<u64>,
-    /// The longest time in which no write of any client was acknowledged.
+    /// The longest period without an acknowledged write.
     pub(crate) longest_pause: Duration,
-    /// What is wrong. Empty where all is as it must be.
+    /// The violations. The run has passed if this is empty.
     pub(crate) wrong: Vec<String>,
 }
 
 impl Findings {
-    /// Creates the findings of a schedule that has its own checks and has passed them.
+    /// Creates the result of a schedule that has dedicated checks and has passed them.
     pub(crate) fn passed(acknowledged: usize, longest_pause: Duration) -> Self {
         Self {
             operations: acknowledged,
@@ -37,39 +39,41 @@ impl Findings {
     }
 }
 
-/// A strong read under way.
+/// A pending strong read.
 struct Reading {
-    /// How many of the known values were known when it began.
+    /// The length of `known` when the read began.
     known: usize,
-    /// Whether clients had been told to stop writing before it began.
+    /// Whether clients had been instructed to stop writing before the read began.
     is_last: bool,
 }
 
-/// Walks through a history.
+/// The state of the checker while it scans a history.
 #[derive(Default)]
 struct Walk {
     findings: Findings,
-    /// Each value with the place in the history where its write began.
+    /// The history index at which the write of each value began.
     written: BTreeMap<u64, usize>,
     acknowledged: BTreeSet<u64>,
     refused: BTreeSet<u64>,
     repeated: BTreeSet<u64>,
-    /// All values that were acknowledged or read, in the order in which that became known.
+    /// All values that have been acknowledged or read, in history order.
     known: Vec<u64>,
     seen: BTreeSet<u64>,
     reads: BTreeMap<u32, Reading>,
-    /// For each client that runs, what it missed of all acknowledged values when it read last, after all writes.
+    /// For each running client, the acknowledged values that its final read missed, or `None`
+    /// before that read.
     running: BTreeMap<u32, Option<BTreeSet<u64>>>,
-    /// Values without an outcome, by client.
+    /// The pending writes of each client.
     open: BTreeMap<u32, BTreeSet<u64>>,
     stale: BTreeSet<u64>,
     healed: Option<(usize, Duration)>,
     has_stopped: bool,
-    /// When each client's first write after the faults was acknowledged.
+    /// The time from the end of the faults until each client's first new write was acknowledged.
     back: BTreeMap<u32, Duration>,
 }
 
-/// Checks a whole history. After the faults each client that runs then must write again within `bound`.
+/// Checks a complete history. Each client that is running at the end must have completed a write
+/// within `bound` after the faults.
 pub(crate) fn check(history: &[Entry], bound: Duration) -> Findings {
     let mut walk = Walk::default();
     for (place, entry) in history.iter().enumerate() {
@@ -131,7 +135,7 @@ impl Walk {
         }
     }
 
-    /// The write of `value` has an outcome.
+    /// Marks the write of `value` as no longer pending.
     fn close(&mut self, client: u32, value: u64) {
         if let Some(open) = self.open.get_mut(&client) {
             open.remove(&value);
@@ -146,7 +150,7 @@ impl Walk {
 
     fn read(&mut self, client: u32, number: u32, shown: &Ranges) {
         let Some(reading) = self.reads.remove(&number) else {
-            let text = format!("client {client} has answered a read that it was not asked for");
+            let text = format!("client {client} answered a read that was not requested");
             self.findings.wrong.push(text);
             return;
         };
@@ -173,7 +177,7 @@ impl Walk {
             };
             if !lost.is_empty() {
                 let values = Values(lost);
-                wrong.push(format!("client {client} lacks acknowledged {values}"));
+                wrong.push(format!("client {client} is missing acknowledged writes: {values}"));
             }
             findings.lost.extend(lost);
         }
@@ -184,39 +188,40 @@ impl Walk {
         };
         let is_invented = |value: &u64| !self.written.contains_key(value);
         let invented = self.seen.iter().copied().filter(is_invented).collect();
-        say("read, and never written", &invented);
+        say("read but never written", &invented);
         let undead = self.refused.intersection(&self.seen).copied().collect();
-        say("read, though the write was refused for good", &undead);
+        say("read although the write was rejected", &undead);
         say("written twice", &self.repeated);
         self.stale.retain(|value| !findings.lost.contains(value));
-        say("missed by a strong read, though known before", &self.stale);
+        say("missed by a strong read although previously visible", &self.stale);
         for (client, open) in &self.open {
             if !open.is_empty() {
                 let values = Values(open);
-                wrong.push(format!("client {client} has no answer to writes: {values}"));
+                wrong.push(format!("client {client} has writes without an outcome: {values}"));
             }
         }
         for client in self.running.keys() {
             match self.back.get(client) {
                 Some(after) if *after <= bound => {}
                 Some(after) => wrong.push(format!(
-                    "client {client} wrote again only {:.1} s after the faults",
+                    "client {client} resumed writing only {:.1} s after the faults",
                     after.as_secs_f64()
                 )),
                 None => wrong.push(format!(
-                    "client {client} never wrote again after the faults"
+                    "client {client} never resumed writing after the faults"
                 )),
             }
         }
         if self.running.is_empty() {
-            wrong.push("no client runs at the end".to_owned());
+            wrong.push("no client is running at the end".to_owned());
         }
         findings.wrong = wrong;
         findings
     }
 }
 
-/// The longest time without an acknowledged write, from the first one until clients are told to stop.
+/// Returns the longest period without an acknowledged write, from the first acknowledgement until
+/// clients are instructed to stop.
 pub(crate) fn longest_pause(history: &[Entry]) -> Duration {
     let mut longest = Duration::ZERO;
     let mut last = None;
@@ -237,7 +242,7 @@ pub(crate) fn longest_pause(history: &[Entry]) -> Duration {
     longest
 }
 
-/// How many values, and some of them.
+/// Displays the size of a set of values, with some examples.
 struct Values<'a>(&'a BTreeSet<u64>);
 
 impl fmt::Display for Values<'_> {

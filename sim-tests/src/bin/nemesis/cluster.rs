@@ -1,4 +1,5 @@
-//! The nodes of one run: starts, strikes and hears them, and writes their history down.
+//! The node processes of one run. This module starts them, injects faults, and records their
+//! history.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -18,37 +19,38 @@ use crate::node::{LEAVE, MAY_STOP, STOP, Workload};
 use crate::runs::name;
 use crate::{Failure, Storage};
 
-/// Each node writes again so long after a fault, at the latest.
+/// The time limit for each node to resume writing after a fault.
 pub(crate) const BOUND: Duration = Duration::from_secs(30);
 
 /// The time limit for one step of a schedule that has its own workload.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A write has an outcome after so long: the command timeout, which is 30 s by default, and something for who was paused.
+/// The time limit for a write to have an outcome: the default command timeout of 30 s, plus a
+/// margin for paused nodes.
 const OUTCOME_MAX: Duration = Duration::from_secs(35);
 
-/// A node that was asked to leave has ended after so long.
+/// The time limit for a graceful shutdown.
 const LEAVING_MAX: Duration = Duration::from_secs(15);
 
-/// Time from one strong read of all nodes to the next.
+/// The interval between strong reads on all nodes.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often is looked whether a process has ended, or somebody has pressed Ctrl-C.
+/// The interval between checks for exited processes and for Ctrl-C.
 const TURN: Duration = Duration::from_millis(50);
 
 /// The most events that one turn processes, so that busy clients cannot delay the schedule.
 const EVENTS_PER_TURN: usize = 1_000;
 
-/// A node that runs.
+/// A running node.
 struct Node {
     process: Process,
     client: u32,
     is_paused: bool,
-    /// Whether it was asked to end.
+    /// Whether the node has been asked to shut down.
     is_leaving: bool,
-    /// The latest value that its client has begun to write.
+    /// The latest value that the client has started to write.
     begun: Option<u64>,
-    /// The highest that was acknowledged.
+    /// The highest acknowledged value.
     acknowledged: Option<u64>,
     /// The number of acknowledgements that this process has reported.
     acknowledgements: usize,
@@ -56,40 +58,41 @@ struct Node {
     can_read: bool,
     has_settled: bool,
     may_stop: bool,
-    /// The strong read that it has not answered yet.
+    /// The number of the pending strong read.
     reading: Option<u32>,
-    /// The latest one that it has answered with what it saw.
+    /// The number of the latest successful strong read.
     has_read: Option<u32>,
 }
 
-/// A node as it is started, or started again.
+/// The parameters for the next start of a node.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Start {
-    /// How often.
+    /// The number of times that the node has been started.
     processes: u32,
-    /// With which of its keys. The first is 0; with another one it comes back as a node that nobody knows.
+    /// The number of the node's key, starting at 0. With a different key, the node returns as a new
+    /// node.
     pub(crate) key: u32,
-    /// With so many settings changed.
+    /// The number of settings that differ from their defaults.
     pub(crate) changed: usize,
-    /// From the other build.
+    /// Whether the node runs the other build.
     pub(crate) is_other: bool,
     workload: Workload,
 }
 
-/// What the run has to work with.
+/// The environment of a run.
 pub(crate) struct Place<'a> {
     pub(crate) hosts: Hosts<'a>,
     pub(crate) interrupted: &'a AtomicBool,
-    /// The other build, where there is one.
+    /// The executable of the other build, if any.
     pub(crate) other: Option<&'a Path>,
-    /// For logs and data.
+    /// The directory for logs and data.
     pub(crate) directory: &'a Path,
 }
 
 pub(crate) struct Cluster<'a> {
     place: Place<'a>,
     storage: Storage,
-    /// How many nodes there are when all run.
+    /// The number of nodes if all are running.
     pub(crate) size: u32,
     begun: Instant,
     nodes: BTreeMap<u32, Node>,
@@ -99,7 +102,7 @@ pub(crate) struct Cluster<'a> {
     reads: u32,
     next_read: Instant,
     pub(crate) history: Vec<Entry>,
-    /// What went wrong, beside what the history shows.
+    /// The violations that the history does not reveal.
     pub(crate) wrong: Vec<String>,
 }
 
@@ -126,7 +129,7 @@ impl<'a> Cluster<'a> {
         matches!(self.storage, Storage::Durable)
     }
 
-    /// Starts a node, with the key that it had before.
+    /// Starts a node with its current start parameters.
     pub(crate) fn start(&mut self, number: u32) -> Result<(), Failure> {
         let start = self.starts.entry(number).or_default();
         start.processes += 1;
@@ -166,7 +169,7 @@ impl<'a> Cluster<'a> {
         let sender = self.sender.clone();
         let process = Process::start(&mut command, move |line| {
             let event = serde_json::from_str(line);
-            let event = event.unwrap_or_else(|_| Event::Failed(format!("it says '{line}'")));
+            let event = event.unwrap_or_else(|_| Event::Failed(format!("unexpected output '{line}'")));
             sender.send((client, event)).is_ok()
         })?;
         let node = Node {
@@ -198,13 +201,14 @@ impl<'a> Cluster<'a> {
         self.start(number)
     }
 
-    /// How a node that does not run is started the next time.
+    /// Returns the parameters for the next start of a node.
     pub(crate) fn start_of(&mut self, number: u32) -> &mut Start {
         self.starts.entry(number).or_default()
     }
 
-    /// The peer that a node is told to join through: the first one. That one itself needs nobody, but where it comes back with another key:
-    /// then none of the others can know it, and it joins through one of them.
+    /// Returns the bootstrap peer of a node, which is normally node 1. Node 1 only needs a
+    /// bootstrap peer if it returns with a new key, which the other nodes cannot know. In that
+    /// case, it joins through one of them.
     fn bootstrap_of(&self, number: u32) -> Option<PeerAddr> {
         let key = |number| self.starts.get(&number).map_or(0, |start| start.key);
         let peer = if number != 1 {
@@ -230,7 +234,7 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Ends the process, if it has not ended yet, and hears all that it has said.
+    /// Kills the process if it is still running, and processes its remaining output.
     fn end(&mut self, number: u32) {
         let Some(Node {
             client, process, ..
@@ -245,7 +249,7 @@ impl<'a> Cluster<'a> {
         self.note(client, Event::Ended);
     }
 
-    /// Waits until a node may be stopped, as it says itself.
+    /// Waits until a node reports that it is safe to stop.
     pub(crate) fn wait_until_safe(&mut self, number: u32) -> Result<(), Failure> {
         if let Some(node) = self.nodes.get_mut(&number) {
             node.process.say(MAY_STOP)?;
@@ -253,12 +257,13 @@ impl<'a> Cluster<'a> {
         let may_stop = |it: &Self| it.nodes.get(&number).is_some_and(|node| node.may_stop);
         if !self.wait_until(BOUND, may_stop)? {
             let limit = BOUND.as_secs();
-            self.fail(format!("node {number} may not be stopped within {limit} s"));
+            self.fail(format!("node {number} did not become safe to stop within {limit} s"));
         }
         Ok(())
     }
 
-    /// Lets a node end in good order, and waits until it has. Where it does not come back, others take its place.
+    /// Shuts a node down gracefully and waits until it has exited. If the node will not return, it
+    /// leaves the group, so that another node replaces it.
     pub(crate) fn shut_down(&mut self, number: u32, comes_back: bool) -> Result<(), Failure> {
         self.fault(format!("shut down node {number}"));
         if let Some(node) = self.nodes.get_mut(&number) {
@@ -277,7 +282,7 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// Stops nodes in the middle of what they do, or lets them go on.
+    /// Pauses or resumes nodes.
     pub(crate) fn pause(&mut self, numbers: &[u32], is_paused: bool) -> Result<(), Failure> {
         let (what, signal) = match is_paused {
             true => ("pause", "STOP"),
@@ -293,7 +298,8 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// Lets packets through where `passes` says so, from one node to another.
+    /// Configures the network to deliver packets from one node to another only if `passes` returns
+    /// `true`.
     pub(crate) fn connect(
         &mut self,
         what: String,
@@ -306,13 +312,13 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Notes and shows what is done to the nodes.
+    /// Records and prints a fault.
     pub(crate) fn fault(&mut self, what: String) {
         println!("{:7.1} s  {what}", self.begun.elapsed().as_secs_f64());
         self.note(0, Event::Fault(what));
     }
 
-    /// Something is wrong that the history does not show.
+    /// Records a violation that the history does not reveal.
     fn fail(&mut self, what: String) {
         if !self.wrong.contains(&what) {
             self.wrong.push(what.clone());
@@ -369,13 +375,13 @@ impl<'a> Cluster<'a> {
         self.history.push(Entry { at, client, event });
     }
 
-    /// Lets time pass.
+    /// Processes events for `time`.
     pub(crate) fn wait(&mut self, time: Duration) -> Result<(), Failure> {
         self.wait_until(time, |_| false)?;
         Ok(())
     }
 
-    /// Waits until something is so, but no longer than `limit`, and gives whether it is.
+    /// Waits up to `limit` until `is_so` returns `true`. Returns `false` on timeout.
     fn wait_until(
         &mut self,
         limit: Duration,
@@ -397,8 +403,8 @@ impl<'a> Cluster<'a> {
         Ok(true)
     }
 
-    /// Waits until all nodes that run have written something that they had not begun before this was called. Gives
-    /// whether they have, and else notes who has not.
+    /// Waits until every running node has completed a write that it started after this call. On
+    /// timeout, records the nodes that have not, and returns `false`.
     pub(crate) fn all_write(&mut self) -> Result<bool, Failure> {
         let begun = self
             .nodes
@@ -414,14 +420,15 @@ impl<'a> Cluster<'a> {
         let silent = self.nodes.iter().filter(|(n, node)| !writes(n, node));
         let silent: Vec<u32> = silent.map(|(number, _)| *number).collect();
         let limit = BOUND.as_secs();
-        let text = format!("nodes {silent:?} do not write {limit} s after the last fault");
+        let text = format!("nodes {silent:?} did not resume writing within {limit} s after the last fault");
         self.fail(text);
         Ok(false)
     }
 
-    /// Ends the run: all must write again, and then show what they have.
+    /// Ends the run. All nodes must resume writing and then complete a final read.
     ///
-    /// Clients continue for `aftermath` once all write again, to reveal delayed effects of faults.
+    /// Clients continue for `aftermath` once all have resumed writing, to reveal delayed effects of
+    /// faults.
     pub(crate) fn conclude(&mut self, aftermath: Duration) -> Result<(), Failure> {
         self.note(0, Event::Healed);
         if self.all_write()? {
@@ -451,7 +458,8 @@ impl<'a> Cluster<'a> {
         Ok(self.nodes.values().all(reads))
     }
 
-    /// Lets those nodes begin a strong read that `may` and have none under way.
+    /// Starts a strong read on each node for which `may` returns `true` and that has no pending
+    /// read.
     fn read(&mut self, may: impl Fn(&Node) -> bool) -> Result<(), Failure> {
         let numbers: Vec<u32> = self.nodes.keys().copied().collect();
         for number in numbers {
@@ -466,7 +474,7 @@ impl<'a> Cluster<'a> {
             node.reading = Some(read);
             self.note(client, Event::BeginsRead(read));
             if let Some(node) = self.nodes.get_mut(&number) {
-                // Where it has just ended, the next turn finds out.
+                // If the process has just exited, the next turn detects it.
                 let _ = node.process.say(&read.to_string());
             }
         }
@@ -495,7 +503,7 @@ impl<'a> Cluster<'a> {
         for (number, was_asked) in ended {
             self.end(number);
             if !was_asked {
-                self.fail(format!("node {number} has ended by itself"));
+                self.fail(format!("node {number} exited unexpectedly"));
             }
         }
         Ok(())
@@ -524,7 +532,7 @@ impl<'a> Cluster<'a> {
     }
 }
 
-/// What a key of a node is made of.
+/// Returns the string from which a node's secret key is derived.
 fn secret(number: u32, key: u32) -> String {
     format!("nemesis node {number} key {key}")
 }

@@ -1,14 +1,15 @@
-//! What clients have done and seen, as they said it themselves.
+//! The history of the operations and observations that clients report.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use smalti_sim_tests::versions::told::Said;
 
-/// Each process of a node is one client. The clients of node `n` are numbered from `n` times this.
+/// Each process of a node is one client. The client numbers of node `n` start at `n` times this
+/// value.
 pub(crate) const PROCESSES_MAX: u32 = 1_000;
 
-/// The values of client `c` are numbered from `c` times this.
+/// The values of client `c` start at `c` times this value.
 pub(crate) const VALUES_MAX: u64 = 1_000_000_000;
 
 /// Returns the node that a client runs on.
@@ -21,62 +22,66 @@ pub(crate) const fn client_of(value: u64) -> u32 {
     (value / VALUES_MAX) as u32
 }
 
-/// Values from one to another, both included, ascending and apart from each other.
+/// Ascending, non-adjacent, inclusive ranges of values.
 pub(crate) type Ranges = Vec<(u64, u64)>;
 
-/// Something that happened to a client. Those up to `Failed` a client says itself, a line of JSON each.
+/// An event of a client. Clients report the variants up to `Failed` themselves, as one line of JSON
+/// each.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Event {
-    /// It is about to write this value, which nobody else writes.
+    /// The client is about to write this unique value.
     Write(u64),
-    /// The write of this value has returned.
+    /// The write of this value succeeded.
     Acknowledged(u64),
-    /// The write of this value has returned, and says that the value was there before.
+    /// The write of this value succeeded, but the value was already present.
     Repeated(u64),
-    /// The write of this value has failed, and it is certain that it was not made and never will be.
+    /// The write of this value failed, and definitely has no effect.
     Refused(u64, String),
-    /// The write of this value has failed, and may have been made.
+    /// The write of this value failed, but may have taken effect.
     Unknown(u64, String),
-    /// The strong read with this number has shown these values.
+    /// The strong read with this number returned these values.
     Read(u32, Ranges),
-    /// The strong read with this number has failed.
+    /// The strong read with this number failed.
     Unread(u32, String),
-    /// It begins no more writes, and all that it has begun have an outcome.
+    /// The client has stopped writing, and all of its writes have an outcome.
     Settled,
-    /// The node may be stopped now, as its group says.
+    /// The node's group reports that the node is safe to stop.
     MayStop,
     /// A consumer received this value, and all earlier values of the same client.
     Received(u64),
     /// A report of the application that the schedule `versions` runs.
     Application(Said),
-    /// It cannot go on.
+    /// The client has failed with this error.
     Failed(String),
-    /// It is about to be told to begin the strong read with this number.
+    /// The client is about to be instructed to start the strong read with this number.
     BeginsRead(u32),
-    /// Its process was started.
+    /// The client's process was started.
     Started,
-    /// Its process has ended, for whatever reason.
+    /// The client's process has exited, for any reason.
     Ended,
-    /// A fault strikes, or ends: for people who read the history.
+    /// A fault was injected or repaired. This event is only informational.
     Fault(String),
     /// All faults have ended.
     Healed,
-    /// All clients are about to be told to begin no more writes.
+    /// All clients are about to be instructed to stop writing.
     Stop,
 }
 
-/// An event in a history, which has them in an order in which the tool knows of them. What a client has said before the tool
-/// told another one to read has happened before that read: so no clock needs to be trusted.
+/// An event in a history.
+///
+/// Entries are ordered by when the parent process learned of them. An event that was reported
+/// before the parent requested a read happened before that read, so the checker does not depend on
+/// clocks.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Entry {
-    /// Since the start of the run.
+    /// The time since the start of the run.
     pub(crate) at: Duration,
-    /// Which client: a number of its own for each process.
+    /// The client, which has a unique number for each process.
     pub(crate) client: u32,
     pub(crate) event: Event,
 }
 
-/// The ranges of ascending values.
+/// Compresses ascending values into ranges.
 pub(crate) fn ranges(values: impl IntoIterator<Item = u64>) -> Ranges {
     let mut ranges = Ranges::new();
     for value in values {
@@ -88,7 +93,7 @@ pub(crate) fn ranges(values: impl IntoIterator<Item = u64>) -> Ranges {
     ranges
 }
 
-/// Whether a value is in one of the ranges.
+/// Returns whether one of the ranges contains `value`.
 pub(crate) fn contains(ranges: &Ranges, value: u64) -> bool {
     let above = ranges.partition_point(|(first, _)| *first <= value);
     above > 0 && value <= ranges[above - 1].1

@@ -1,7 +1,7 @@
-//! Real processes of nodes under faults: killed, paused, cut off from each other and started again, while clients write. What
-//! the clients have seen is judged by a checker that knows nothing of Smalti.
+//! Fault injection for real node processes, which are killed, paused, partitioned and restarted
+//! while clients write. A black-box checker validates the clients' history.
 //!
-//! `cargo run --release --bin nemesis -- --help` tells what can be chosen.
+//! See `cargo run --release --bin nemesis -- --help` for usage.
 
 mod checker;
 mod cluster;
@@ -27,25 +27,27 @@ use crate::node::Workload;
 use crate::schedule::Schedule;
 
 const NOTES: &str = "\
-Each run starts its nodes anew, with default settings unless the schedule changes them. All write to one map, unique values, and read it. Node 1 is the
-bootstrap peer of all others. After the faults each node must write again within 30 s; then all stop writing, and each
-must show every value that was acknowledged to anybody, and none that nobody wrote.
+Each run starts new nodes, with default settings unless the schedule changes them. All nodes write
+unique values to one map and read it. Node 1 is the bootstrap peer of the other nodes. After the
+faults, each node must resume writing within 30 s. Writing then stops, and each node must have every
+acknowledged value and no value that was never written.
 
-The nodes have network namespaces of their own on a bridge that is connected to nothing else, so this takes root and `ip`
-of iproute2. All is removed at the end. Where a run fails, the logs of its nodes and its history are kept.
-SMALTI_LOG takes a filter for the logs, such as `smalti_core=debug`.
+Each node runs in a network namespace on an isolated bridge, which requires root and `ip` from
+iproute2. The namespaces are removed at the end. If a run fails, its logs and history are retained.
+SMALTI_LOG sets the log filter, for example `smalti_core=debug`.
 
-The schedules kill-all, kill-producer and versions have their own workloads and checks, and always use durable storage.
-They run on loopback and require neither root nor network namespaces.
+The schedules kill-all, kill-producer and versions have their own workloads and checks, and always
+use durable storage. They run on loopback and require neither root nor network namespaces.
 
 Exit codes:
   0  all runs passed
-  1  a run failed, or could not go on
-  2  the command line is wrong
-  3  network namespaces cannot be made here";
+  1  a run failed or was aborted
+  2  the arguments are invalid
+  3  network namespaces cannot be created";
 
-/// Tests real processes under faults: nodes are killed, paused, cut off and started again, and nothing that was
-/// acknowledged may be lost.
+/// Test real node processes under faults
+///
+/// Nodes are killed, paused, partitioned and restarted. No acknowledged write may be lost.
 #[derive(Parser)]
 #[command(name = "nemesis", version, after_help = NOTES, max_term_width = 120)]
 struct Cli {
@@ -57,23 +59,23 @@ struct Cli {
 
 #[derive(Args)]
 struct Options {
-    /// What strikes the nodes; may be repeated [default: all]
+    /// The fault schedule; may be repeated [default: all]
     #[arg(long, value_enum, value_name = "NAME")]
     schedule: Vec<Schedule>,
-    /// Where the map is kept; may be repeated [default: both]
+    /// The storage of the map; may be repeated [default: both]
     #[arg(long, value_enum, value_name = "KIND")]
     storage: Vec<Storage>,
-    /// Goes on beginning runs until so many minutes have passed, with another seed each time all were run [default: each
-    /// schedule runs once with each storage]
+    /// Keep starting runs for this many minutes, using a new seed for each pass [default: run each
+    /// schedule once with each storage]
     #[arg(long, value_name = "MINUTES")]
     minutes: Option<u64>,
-    /// What the order of the runs, the victims and the times are drawn from
+    /// The seed for the order of the runs, the victims and the timing
     #[arg(long, value_name = "NUMBER", default_value_t = 0)]
     seed: u64,
-    /// Another build of this tool, whose nodes the schedule `upgrade` puts in the place of this one's
+    /// Another build of this tool, which the schedule `upgrade` switches the nodes to
     #[arg(long, value_name = "FILE")]
     other: Option<PathBuf>,
-    /// How many nodes
+    /// The number of nodes
     #[arg(long, value_name = "NUMBER", default_value_t = 5, value_parser = clap::value_parser!(u32).range(3..=50))]
     nodes: u32,
     /// The number of kills in the schedules `kill-all` and `kill-producer`
@@ -83,7 +85,7 @@ struct Options {
 
 #[derive(Subcommand)]
 enum Command {
-    /// One of the nodes; started by the command itself.
+    /// Run one node (started by the tool itself)
     #[command(hide = true)]
     Node(NodeOptions),
 }
@@ -98,13 +100,13 @@ struct NodeOptions {
     bootstrap: Vec<PeerAddr>,
     #[arg(long, value_enum)]
     storage: Storage,
-    /// Where it keeps what outlives it.
+    /// The data directory
     #[arg(long)]
     directory: Option<PathBuf>,
-    /// The first value that its client writes.
+    /// The first value that the client writes
     #[arg(long)]
     first: u64,
-    /// So many settings are not the default.
+    /// The number of settings that differ from their defaults
     #[arg(long, default_value_t = 0)]
     changed: usize,
     #[arg(long, value_enum, default_value_t)]
@@ -113,7 +115,7 @@ struct NodeOptions {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Storage {
-    /// In memory: a node that is killed has forgotten all
+    /// In memory: a killed node loses its state
     Memory,
     /// On disk
     Durable,
@@ -130,10 +132,10 @@ impl From<Storage> for smalti::groups::Storage {
 
 type Result<T, E = Box<dyn std::error::Error + Send + Sync>> = std::result::Result<T, E>;
 
-/// Why the tool cannot go on.
+/// An error that ends a run or the tool.
 #[derive(Debug, thiserror::Error)]
 enum Failure {
-    #[error("network namespaces cannot be made here: {0}; this takes root, and `ip` of iproute2")]
+    #[error("failed to create network namespaces: {0}; this requires root and `ip` from iproute2")]
     NoNamespaces(String),
     #[error("interrupted")]
     Interrupted,

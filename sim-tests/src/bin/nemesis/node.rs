@@ -1,4 +1,4 @@
-//! A node with its client: a process of its own.
+//! The child process, which runs one node and its client.
 
 use std::io::{BufRead as _, Write as _};
 use std::sync::Arc;
@@ -18,17 +18,17 @@ use crate::history::{Event, ranges};
 use crate::settings::Settings;
 use crate::{NodeOptions, Result, kill_all, kill_producer, versions};
 
-/// Time from one write to the next.
+/// The interval between two writes.
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The most writes without an outcome. While so many wait, no other begins.
+/// The maximum number of pending writes.
 const WRITES_MAX: u32 = 32;
 
-/// What a client is told, a line each: the number of a strong read to begin, or this.
+/// The request to stop writing. Each request is one line, and a number requests a strong read.
 pub(crate) const STOP: &str = "stop";
-/// It says as soon as it may be stopped.
+/// The request to report when the node is safe to stop.
 pub(crate) const MAY_STOP: &str = "may stop";
-/// It is not to come back: it leaves the map for good, and ends.
+/// The request to leave the map permanently and exit.
 pub(crate) const LEAVE: &str = "leave";
 
 /// The lines that the parent process writes to the standard input of a node.
@@ -92,7 +92,8 @@ pub(crate) fn run(options: &NodeOptions) -> Result<()> {
     })
 }
 
-/// Whole lines, and at once: what is said is what counts. The process that started this one may be gone, and then it ends soon.
+/// Writes an event to standard output as one line and flushes it, because only reported events
+/// count. Errors are ignored, since this process exits soon if its parent has exited.
 pub(crate) fn say(event: &Event) {
     if let Ok(line) = serde_json::to_string(event) {
         let mut out = std::io::stdout().lock();
@@ -144,7 +145,8 @@ async fn client(
     Ok(())
 }
 
-/// The lines of the standard input. It ends with who has started this process, which then ends too.
+/// Returns the lines of standard input. The input closes when the parent exits, and this process
+/// then exits too.
 fn listen() -> Requests {
     let (sender, told) = mpsc::unbounded_channel();
     std::thread::spawn(move || {
@@ -159,7 +161,7 @@ fn listen() -> Requests {
     told
 }
 
-/// Writes values from `first` on, until it is aborted.
+/// Writes consecutive values from `first` until the task is aborted.
 async fn write(map: MapWriter<u64, u64>, places: Arc<Semaphore>, first: u64) {
     let mut ticks = tokio::time::interval(WRITE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -168,7 +170,8 @@ async fn write(map: MapWriter<u64, u64>, places: Arc<Semaphore>, first: u64) {
         let Ok(place) = places.clone().acquire_owned().await else {
             return;
         };
-        // Nothing is waited for from here on, so who is aborted has not begun.
+        // There is no await point from here on, so an abort cannot interrupt a write that has been
+        // reported.
         say(&Event::Write(value));
         let map = map.clone();
         tokio::spawn(async move {

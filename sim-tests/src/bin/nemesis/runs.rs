@@ -1,4 +1,4 @@
-//! One run after the other, and the table of what they have shown.
+//! Executes the runs in sequence and prints a table of results.
 
 use std::fs::{self, File};
 use std::io::{BufWriter, Write as _};
@@ -19,7 +19,7 @@ use crate::schedule::{Schedule, shuffled};
 use crate::switch::Switch;
 use crate::{Failure, Options, Storage};
 
-/// A line of the table.
+/// A row of the table.
 type Row = [String; 7];
 
 const HEAD: [&str; 7] = [
@@ -29,15 +29,15 @@ const HEAD: [&str; 7] = [
     "acknowledged",
     "lost",
     "longest pause",
-    "verdict",
+    "result",
 ];
 
-/// Runs what was asked for, and gives whether all passed.
+/// Executes the selected runs, and returns whether all passed.
 pub(crate) fn run(options: &Options) -> Result<bool, Failure> {
     let mut schedules = options.schedule.iter();
     if let (None, Some(schedule)) = (&options.other, schedules.find(|it| it.needs_other())) {
         let name = name(schedule);
-        let text = format!("the schedule `{name}` needs another build: give it by --other");
+        let text = format!("the schedule `{name}` requires another build: pass it with --other");
         return Err(Failure::Other(text));
     }
     let runs = selected(options, options.seed);
@@ -70,7 +70,8 @@ pub(crate) fn run(options: &Options) -> Result<bool, Failure> {
     result
 }
 
-/// Runs each schedule with each storage, in an order drawn from the seed; then with the next seed, as long as there is time.
+/// Runs each schedule with each storage in random order. With `--minutes`, repeats this with the
+/// next seed until the time is up.
 fn run_all(
     options: &Options,
     switch: Option<&Switch>,
@@ -115,7 +116,7 @@ fn run_all(
             cluster.stop_all();
             findings.wrong.append(&mut cluster.wrong);
             for wrong in &findings.wrong {
-                println!("     wrong: {wrong}");
+                println!("     violation: {wrong}");
             }
             if findings.wrong.is_empty() {
                 fs::remove_dir_all(&directory)?;
@@ -132,7 +133,7 @@ fn run_all(
     Ok(all_passed)
 }
 
-/// What was asked for, in an order drawn from `seed`.
+/// Returns the selected combinations of schedule and storage, shuffled using `seed`.
 fn selected(options: &Options, seed: u64) -> Vec<(Schedule, Storage)> {
     let schedules = some_or_all(&options.schedule).iter();
     let has_other = options.other.is_some();
@@ -155,13 +156,14 @@ fn some_or_all<T: ValueEnum + Clone>(some: &[T]) -> &[T] {
     }
 }
 
-/// The name by which something is chosen.
+/// Returns the command-line name of a value.
 pub(crate) fn name(value: &impl ValueEnum) -> String {
     let value = value.to_possible_value();
     value.map_or_else(String::new, |it| it.get_name().to_owned())
 }
 
-/// Learns of Ctrl-C and SIGTERM. They end the run, not the process, which has to tidy up.
+/// Returns a flag that Ctrl-C and SIGTERM set. These signals end the run but not the process, which
+/// must clean up.
 fn watch_signals() -> Result<Arc<AtomicBool>, Failure> {
     let interrupted = Arc::new(AtomicBool::new(false));
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -185,7 +187,7 @@ fn watch_signals() -> Result<Arc<AtomicBool>, Failure> {
     Ok(interrupted)
 }
 
-/// Writes a history down, a line of JSON for each entry.
+/// Writes a history to `file`, as one line of JSON per entry.
 fn save(history: &[Entry], file: &Path) -> Result<(), Failure> {
     let mut file = BufWriter::new(File::create(file)?);
     for entry in history {
@@ -208,7 +210,7 @@ fn row(schedule: &str, storage: &str, findings: &Findings) -> Row {
     ]
 }
 
-/// Prints the table, in the form that the book takes.
+/// Prints the table in Markdown, as the book uses it.
 fn print(rows: &[Row]) {
     let head = HEAD.map(str::to_owned);
     let rule = HEAD.map(|_| "---".to_owned());

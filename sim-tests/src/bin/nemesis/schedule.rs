@@ -1,4 +1,4 @@
-//! What strikes the nodes, and when.
+//! The fault schedules.
 
 use std::time::{Duration, Instant};
 
@@ -10,60 +10,61 @@ use crate::checker::{Findings, check};
 use crate::cluster::{BOUND, Cluster, Start};
 use crate::{Failure, kill_all, kill_producer, settings, versions};
 
-/// Strikes go on for so long. The last one may take longer.
+/// How long new faults are injected. The last fault may end later.
 const STRIKES: Duration = Duration::from_secs(20);
 
 /// How long clients continue after the faults, to reveal group merges and evictions that come late.
 const AFTERMATH: Duration = Duration::from_secs(10);
 
-/// So many settings of a node are changed by one restart.
+/// The number of settings that each restart changes.
 const SETTINGS_AT_ONCE: usize = 7;
 
-/// How long the bootstrap peer is gone.
+/// The downtime of the bootstrap peer.
 const GONE: Duration = Duration::from_secs(10);
 
-/// How much later than the others the bootstrap peer is started.
+/// The delay with which the bootstrap peer starts after the other nodes.
 const LATE: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Schedule {
-    /// Some nodes are killed at once, and started again: less than half of them in memory, up to all on disk
+    /// Kill and restart several nodes simultaneously: a minority in memory, up to all on disk
     Kill,
-    /// Some nodes, or all, stand still for up to 8 s
+    /// Pause some or all nodes for up to 8 s
     Pause,
-    /// Two parts do not reach each other
+    /// Partition the nodes into two sides
     Partition,
-    /// One part does not reach the other, which reaches it
+    /// Partition the nodes in one direction only
     OneWay,
-    /// Each node reaches only two others, in a ring
+    /// Connect each node to only two neighbours, in a ring
     Ring,
-    /// Two parts reach each other through one node alone
+    /// Connect two sides through a single node
     Bridge,
-    /// One node after the other is shut down and started again with its key, as soon as the group says that it may be
+    /// Restart one node at a time with its key, as soon as the group reports that it is safe to
+    /// stop
     Rolling,
-    /// The same, but each comes back with another key, as a new node, and an empty disk
+    /// Like `rolling`, but each node returns as a new node, with a new key and an empty disk
     RollingNewKeys,
-    /// The same, but some of the settings of each are changed, until no node has a default setting left
+    /// Like `rolling`, but change some settings at each restart, until no default setting remains
     Settings,
-    /// The same, but each comes back from another build of this tool, and then from this one again; needs --other
+    /// Like `rolling`, but switch to another build of this tool and then back; requires --other
     Upgrade,
-    /// The nodes are from another build of this tool, and each comes back from this one; needs --other. For builds after which there is no way
-    /// back
+    /// Upgrade from another build to this one, for builds that do not support a rollback; requires
+    /// --other
     UpgradeOnly,
-    /// The bootstrap peer is killed, and comes back after 10 s
+    /// Kill the bootstrap peer and restart it after 10 s
     BootstrapGone,
-    /// The bootstrap peer is started 15 s after the others
+    /// Start the bootstrap peer 15 s after the other nodes
     BootstrapLate,
-    /// All members of a durable group are killed together under full load, and restarted
+    /// Kill all members of a durable group together under full load, and restart them
     KillAll,
-    /// The producer of a stream with a durable history is killed while it is sending, and restarted
+    /// Kill and restart the producer of a stream with a durable history while it is sending
     KillProducer,
-    /// An application whose types change is upgraded node by node, rolled back, and upgraded again
+    /// Upgrade, roll back and upgrade again an application whose types change, one node at a time
     Versions,
 }
 
 impl Schedule {
-    /// Whether it takes another build.
+    /// Returns whether the schedule requires another build.
     pub(crate) const fn needs_other(self) -> bool {
         matches!(self, Self::Upgrade | Self::UpgradeOnly)
     }
@@ -93,8 +94,8 @@ impl Schedule {
         }
     }
 
-    /// Starts all nodes and does to them what it is about, until all faults have ended. Stops before where nodes do not come
-    /// back, which the cluster has noted then.
+    /// Starts all nodes and injects the schedule's faults, all of which have ended on return.
+    /// Returns early if nodes do not resume writing, which the cluster records as a violation.
     fn inject_faults(self, cluster: &mut Cluster<'_>, rng: &mut ChaCha8Rng) -> Result<(), Failure> {
         if self == Self::UpgradeOnly {
             for number in 1..=cluster.size {
@@ -133,7 +134,7 @@ impl Schedule {
         Ok(())
     }
 
-    /// Strikes once, ends it, and gives whether all nodes write again.
+    /// Injects and repairs one fault, and returns whether all nodes resumed writing.
     fn strike(self, cluster: &mut Cluster<'_>, rng: &mut ChaCha8Rng) -> Result<bool, Failure> {
         let size = cluster.size;
         let order = shuffled(rng, (1..=size).collect());
@@ -167,15 +168,15 @@ impl Schedule {
         let (half, middle) = order.split_at(size as usize / 2);
         let place = |number: u32| order.iter().position(|it| *it == number);
         match self {
-            Self::Partition => cluster.connect(format!("cut off {part:?}"), |from, to| {
+            Self::Partition => cluster.connect(format!("partition {part:?}"), |from, to| {
                 part.contains(&from) == part.contains(&to)
             })?,
-            Self::OneWay => cluster.connect(format!("silence {part:?}"), |from, to| {
+            Self::OneWay => cluster.connect(format!("block outgoing packets of {part:?}"), |from, to| {
                 !part.contains(&from) || part.contains(&to)
             })?,
             Self::Bridge => {
                 let bridge = middle[0];
-                let what = format!("cut off {half:?}, but for node {bridge}");
+                let what = format!("partition {half:?}, except through node {bridge}");
                 cluster.connect(what, |from, to| {
                     [from, to].contains(&bridge) || half.contains(&from) == half.contains(&to)
                 })?;
@@ -193,8 +194,8 @@ impl Schedule {
     }
 }
 
-/// Restarts all nodes in good order, one after the other, each changed while it does not run, and gives whether all have
-/// written again.
+/// Performs a graceful rolling restart, applying `change` to each node while it is down. Returns
+/// whether all nodes resumed writing.
 fn roll(
     cluster: &mut Cluster<'_>,
     comes_back: bool,
@@ -223,11 +224,11 @@ fn change_all_settings(cluster: &mut Cluster<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Puts builds in place, one after the other: the other one, or this one.
+/// Performs a rolling restart for each element of `builds`, where `true` selects the other build.
 fn replace(cluster: &mut Cluster<'_>, builds: &[bool]) -> Result<(), Failure> {
     for &is_other in builds {
         let which = if is_other { "the other" } else { "this" };
-        cluster.fault(format!("put {which} build in place"));
+        cluster.fault(format!("switch to {which} build"));
         if !roll(cluster, true, |start| start.is_other = is_other)? {
             break;
         }
@@ -239,7 +240,7 @@ const fn seconds(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-/// The same in an order that is drawn.
+/// Returns the elements in random order.
 pub(crate) fn shuffled<T>(rng: &mut ChaCha8Rng, mut left: Vec<T>) -> Vec<T> {
     let mut order = Vec::new();
     while !left.is_empty() {
@@ -249,7 +250,7 @@ pub(crate) fn shuffled<T>(rng: &mut ChaCha8Rng, mut left: Vec<T>) -> Vec<T> {
     order
 }
 
-/// The first of `order`: at least one, and `most` at most.
+/// Returns a random prefix of `order` with 1 to `most` elements.
 fn some<'a>(rng: &mut ChaCha8Rng, order: &'a [u32], most: u32) -> &'a [u32] {
     &order[..1 + below(rng, u64::from(most)) as usize]
 }

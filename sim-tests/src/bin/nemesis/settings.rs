@@ -1,4 +1,4 @@
-//! The settings of a node that can be changed while the others run: all there are.
+//! All node settings, each of which can be changed while the other nodes are running.
 
 use smalti::Tag;
 use smalti::discovery::Config;
@@ -6,7 +6,7 @@ use smalti::groups::{BondsConfig, ConsensusConfig};
 use smalti::primitives::Duration;
 use smalti::streams::Backoff;
 
-/// What a node is configured by.
+/// The configuration of a node.
 #[derive(Default)]
 pub(crate) struct Settings {
     pub(crate) discovery: Config,
@@ -14,7 +14,7 @@ pub(crate) struct Settings {
     pub(crate) consensus: ConsensusConfig,
 }
 
-/// A changed setting: what it is called, and how a node gets it.
+/// The name of a setting, and a function that changes it.
 type Change = (&'static str, fn(&mut Settings));
 
 macro_rules! changes {
@@ -23,7 +23,7 @@ macro_rules! changes {
     };
 }
 
-/// All of them. Each has another value than the default.
+/// A change to a non-default value for every setting.
 const ALL: &[Change] = changes! {
     consensus {
         heartbeat_interval = millis(400),
@@ -74,21 +74,21 @@ const fn millis(millis: u64) -> Duration {
 }
 
 fn backoff(first: u64, longest: u64) -> Backoff {
-    Backoff::new(millis(first), millis(longest), 0.3).expect("the first time is the shorter one")
+    Backoff::new(millis(first), millis(longest), 0.3).expect("the initial delay does not exceed the maximum")
 }
 
-/// How many can be changed.
+/// Returns the number of settings.
 pub(crate) const fn count() -> usize {
     ALL.len()
 }
 
-/// The names of some of them.
+/// Returns the names of the settings in `range`.
 pub(crate) fn names(range: std::ops::Range<usize>) -> Vec<&'static str> {
     ALL[range].iter().map(|(name, _)| *name).collect()
 }
 
 impl Settings {
-    /// The defaults, but for the first `changed` settings.
+    /// Returns the default configuration with the first `changed` settings changed.
     pub(crate) fn new(changed: usize) -> Self {
         let mut settings = Self::default();
         for (_, change) in ALL.iter().take(changed) {

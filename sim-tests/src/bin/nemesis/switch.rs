@@ -1,4 +1,4 @@
-//! A switch, and hosts that are connected to nothing else: network namespaces on one bridge.
+//! An isolated virtual network, which consists of network namespaces on one bridge.
 
 use std::net::Ipv4Addr;
 use std::os::unix::process::CommandExt as _;
@@ -7,18 +7,18 @@ use std::process::{Command, Stdio};
 
 use crate::Failure;
 
-/// The interface of each host.
+/// The name of each host's network interface.
 const INTERFACE: &str = "eth0";
 
-/// Namespaces of this process. They are removed when this is dropped.
+/// The network namespaces of this process, which are removed on drop.
 pub(crate) struct Switch {
     hosts: u32,
-    /// Those that were made so far.
+    /// The namespaces that have been created so far.
     namespaces: Vec<String>,
 }
 
 impl Switch {
-    /// Makes a bridge and so many hosts, numbered from 1, which all reach each other.
+    /// Creates a bridge and `hosts` fully connected hosts, numbered from 1.
     pub(crate) fn new(hosts: u32) -> Result<Self, Failure> {
         let mut switch = Self {
             hosts,
@@ -36,7 +36,7 @@ impl Switch {
                     "link add {INTERFACE} netns {namespace} address {mac} type veth peer name port{host} netns {bridge}"
                 ),
                 format!("-n {bridge} link set port{host} master bridge up"),
-                // Without an IPv6 address there is one path between two hosts, which is all there is to cut.
+                // Without IPv6 addresses, there is only one path between two hosts to partition.
                 format!("-n {namespace} link set {INTERFACE} addrgenmode none up"),
                 format!("-n {namespace} address add {address}/24 dev {INTERFACE}"),
             ] {
@@ -58,7 +58,8 @@ impl Switch {
         Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 77, 0, 0)) + host)
     }
 
-    /// A command that runs `program` on a host. The process that it starts is the program itself.
+    /// Returns a command that runs `program` on a host. `ip` execs the program, so the child
+    /// process is the program itself.
     pub(crate) fn command(host: u32, program: &Path) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &namespace(host)]);
@@ -66,10 +67,11 @@ impl Switch {
         command
     }
 
-    /// Lets through from now on what `passes` says, of packets from one host to another, and drops all others in silence.
+    /// Delivers packets from one host to another if `passes` returns `true`, and silently drops all
+    /// other packets.
     ///
-    /// What is not to arrive is sent to an Ethernet address that no host has: so one direction can be cut alone, and nothing but
-    /// `ip` is needed.
+    /// Dropped packets are sent to an unused Ethernet address. This allows one-way partitions and
+    /// requires no tool other than `ip`.
     pub(crate) fn connect(&self, passes: impl Fn(u32, u32) -> bool) -> Result<(), String> {
         for from in 1..=self.hosts {
             for to in (1..=self.hosts).filter(|to| *to != from) {
@@ -94,25 +96,26 @@ impl Drop for Switch {
     }
 }
 
-/// The namespace of a host, or of the bridge, which is number 0.
+/// Returns the name of a host's namespace. Number 0 is the bridge.
 fn namespace(number: u32) -> String {
     format!("nemesis-{}-{number}", std::process::id())
 }
 
-/// The Ethernet address of a host. That of number 0 is nobody's.
+/// Returns the Ethernet address of a host. No host has the address for number 0.
 fn mac(host: u32) -> String {
     format!("02:00:00:00:00:{host:02x}")
 }
 
-/// Runs `ip` with these words, in a process group of its own, so that Ctrl-C does not keep it from tidying up.
+/// Runs `ip` with space-separated arguments. The command gets a new process group, so that Ctrl-C
+/// cannot interrupt the cleanup.
 fn ip(words: &str) -> Result<(), String> {
     let mut command = Command::new("ip");
     command.args(words.split(' ')).stdin(Stdio::null());
     let output = command.process_group(0).output();
-    let output = output.map_err(|error| format!("`ip` cannot be run: {error}"))?;
+    let output = output.map_err(|error| format!("failed to run `ip`: {error}"))?;
     if output.status.success() {
         return Ok(());
     }
     let said = String::from_utf8_lossy(&output.stderr);
-    Err(format!("`ip {words}` has failed: {}", said.trim()))
+    Err(format!("`ip {words}` failed: {}", said.trim()))
 }

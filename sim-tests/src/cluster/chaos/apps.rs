@@ -21,22 +21,22 @@ use super::board::{
 };
 use super::edges::Edges;
 
-/// The least mean time between two of the last readings.
+/// The minimum mean interval between two final readings.
 const LAST_PACE: Duration = Duration::from_millis(20);
-/// How often a consumer shows to whom it is subscribed.
+/// The interval at which a consumer records its subscriptions.
 const SHOW_EVERY: Duration = Duration::from_millis(200);
-/// For how long producers and consumers stay, and how long they are away.
+/// The range of lifetimes of a producer or consumer. `AWAY` is the range of pauses between them.
 const STAYS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(20));
 const AWAY: (Duration, Duration) = (Duration::ZERO, Duration::from_secs(3));
-/// How long a consumer takes nothing, each time that it does.
+/// The maximum duration of a pause in which a consumer does not read.
 const STALL_MAX: Duration = Duration::from_secs(4);
 
-/// The application of one host, over all its lives.
+/// The application of one host, across restarts.
 #[derive(Clone)]
 pub(super) struct Application {
     board: Board,
     rng: Rc<RefCell<ChaCha8Rng>>,
-    /// Which readings the consumer wants, where not all.
+    /// The kind of readings that the consumer selects, or `None` for all readings.
     kind: Option<u64>,
 }
 
@@ -63,7 +63,7 @@ impl Application {
         between(&mut *self.rng.borrow_mut(), least, most)
     }
 
-    /// Produces for a while, again and again.
+    /// Repeatedly creates a producer and drops it after a random time.
     async fn produce(self, network: Network) -> AppResult {
         let node = *network.discovery().me().incarnation();
         let mut phase = self.board.phase();
@@ -80,7 +80,7 @@ impl Application {
         Ok(())
     }
 
-    /// Returns only where something is wrong.
+    /// Runs one producer. Returns only on failure.
     async fn produce_once(&self, network: &Network, life: Life) -> AppResult {
         let setup = &self.board.setup;
         let local = network.local().id();
@@ -121,13 +121,13 @@ impl Application {
                     .await
                     .map_err(|error| error.to_string())?;
                 if number % 8 == 7 {
-                    // The last ones so slowly that few networks make a consumer lag.
+                    // Send the final readings slowly enough that consumers lag on few networks.
                     let pace = last.map_or(setup.pace, |_| setup.pace.max(LAST_PACE));
                     sleep(pace * 8).await;
                 }
             }
             self.board.done(local);
-            // What has been sent may still be on its way: the producer stays.
+            // Readings may still be in flight, so the producer must stay alive.
             std::future::pending::<Result<(), String>>().await
         };
         tokio::select! {
@@ -137,7 +137,7 @@ impl Application {
         }
     }
 
-    /// Consumes for a while, again and again.
+    /// Repeatedly creates a consumer and drops it after a random time.
     async fn consume(self, network: Network) -> AppResult {
         let mut phase = self.board.phase();
         loop {
@@ -168,7 +168,7 @@ impl Application {
         builder.build().map_err(|error| error.to_string())
     }
 
-    /// Returns only where something is wrong, or the node ends.
+    /// Runs one consumer. Returns only on failure or when the node shuts down.
     async fn consume_once(&self, network: &Network) -> AppResult {
         let local = network.local().id();
         let mut consumer = self.consumer(network)?;
@@ -182,7 +182,7 @@ impl Application {
             tokio::select! {
                 biased;
                 wrong = poll_fn(|cx| edges.poll_wrong(cx)) => return Err(wrong.into()),
-                // Before the readings, so that what is missing is told before they show it.
+                // Poll events before readings, so that a loss is reported before its gap is seen.
                 event = events.recv() => match event {
                     Some(Ok(event)) => self.hear(&local, &event, &mut waited),
                     None => return Ok(()),
@@ -197,7 +197,8 @@ impl Application {
                         while let Some(Some(Ok(event))) = events.recv().now_or_never() {
                             self.hear(&local, &event, &mut waited);
                         }
-                        // Nothing can come in while these are taken, since nothing is waited for.
+                        // This loop never yields, so no new reading can arrive while it drains the
+                        // queue.
                         let mut queued = 0;
                         while let Some(Some((reading, meta))) =
                             consumer.recv_with_meta().now_or_never()
@@ -208,7 +209,7 @@ impl Application {
                         self.board.queued(queued)?;
                     }
                 }
-                // Neither an event nor a reading is there.
+                // No event or reading is pending.
                 () = &mut show => {
                     show = sleep(SHOW_EVERY);
                     if edges.seen() > 2 {
@@ -227,10 +228,10 @@ impl Application {
     fn take(&self, local: PeerId, reading: &Reading, meta: &Meta) -> Result<(), String> {
         let Reading { number, .. } = *reading;
         if number != meta.sequence {
-            return Err(format!("number {number} came as {}", meta.sequence));
+            return Err(format!("number {number} arrived with sequence number {}", meta.sequence));
         }
         let taken = self.board.take(local, meta.producer, reading);
-        taken.map_err(|cause| format!("{local} got number {number} of {}: {cause}", meta.producer))
+        taken.map_err(|cause| format!("{local} received number {number} from {}: {cause}", meta.producer))
     }
 
     fn hear(&self, local: &PeerId, event: &ConsumerEvent, waited: &mut bool) {
@@ -253,7 +254,7 @@ impl Application {
     }
 }
 
-/// Waits until it is time to go; for ever where nobody goes any more.
+/// Waits until `ends`, or forever once the churn phase is over.
 async fn until(phase: &mut watch::Receiver<Phase>, ends: Instant) {
     let staying = phase.wait_for(|phase| *phase != Phase::Changing);
     if timeout(ends - Instant::now(), staying).await.is_some() {

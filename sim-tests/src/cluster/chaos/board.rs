@@ -1,4 +1,5 @@
-//! What producers of `streams-chaos` have sent, and what consumers have received and were told.
+//! Tracks the readings that the producers of `streams-chaos` send, and the readings and loss
+//! reports that the consumers receive.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,51 +15,52 @@ use super::super::Findings;
 use super::super::gaps::{Gaps, Shown, unreceived};
 use super::{Mode, Setup};
 
-pub(super) const MISSED: &str = "a consumer missed messages and was told so";
-pub(super) const NEXT_LIFE: &str = "a consumer went on with the next life of a producer";
-pub(super) const WAITED: &str = "a consumer waited for a place";
-pub(super) const PLACED: &str = "a consumer that had waited got its place";
-pub(super) const TOO_SLOW: &str = "a consumer was dropped because it was too slow";
-pub(super) const WENT_OVER: &str = "a consumer went over to a better producer";
-pub(super) const CUT_OFF: &str = "a consumer with criteria missed messages and was told so";
+pub(super) const MISSED: &str = "a consumer was notified of missed messages";
+pub(super) const NEXT_LIFE: &str = "a consumer continued with a restarted producer";
+pub(super) const WAITED: &str = "a consumer waited for a slot";
+pub(super) const PLACED: &str = "a waiting consumer was admitted";
+pub(super) const TOO_SLOW: &str = "a consumer was disconnected for being too slow";
+pub(super) const WENT_OVER: &str = "a consumer switched to a preferred producer";
+pub(super) const CUT_OFF: &str = "a consumer with criteria was notified of missed messages";
 pub(super) const EDGES: &str = "a condition became true and false again";
 
 pub(super) const RARE_STATES: &[&str] = &[
     MISSED, NEXT_LIFE, WAITED, PLACED, TOO_SLOW, WENT_OVER, CUT_OFF, EDGES,
 ];
 
-/// A consumer with criteria wants one reading in so many.
+/// A consumer with criteria selects one in this many readings.
 pub(super) const KINDS: u64 = 4;
-/// One life of a producer: the life of its node, and how many producers that has had before.
+/// Identifies a producer instance by the incarnation of its node and the number of producers that
+/// this incarnation created earlier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Life {
     pub(super) node: Incarnation,
     pub(super) turn: u32,
 }
 
-/// What is sent.
+/// The message that producers send.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Reading {
     pub(super) life: Life,
-    /// Counts the readings of that life.
+    /// The sequence number within the producer instance.
     pub(super) number: u64,
-    /// The number, by what consumers may choose.
+    /// The sequence number modulo [`KINDS`], on which consumers can filter.
     pub(super) kind: u64,
     pub(super) rest: Bytes,
 }
 
-/// How far a run is.
+/// The phase of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// Applications come and go.
+    /// Producers and consumers are repeatedly dropped and recreated.
     Changing,
-    /// They stay.
+    /// Producers and consumers are no longer dropped.
     Staying,
-    /// Producers send so many more, and then no more.
+    /// Producers send this many more readings and then stop.
     Last(u64),
 }
 
-/// A clone is the same.
+/// The delivery checker. Clones share their state.
 #[derive(Clone)]
 pub(super) struct Board {
     pub(super) setup: Setup,
@@ -69,9 +71,9 @@ pub(super) struct Board {
 
 #[derive(Default)]
 struct State {
-    /// By the node that the producer is on.
+    /// The send progress of each producer, by node.
     sent: BTreeMap<PeerId, Sent>,
-    /// By the node that the consumer is on.
+    /// The receive progress of each consumer, by node.
     received: BTreeMap<PeerId, Received>,
     readings: u64,
     missing: u64,
@@ -80,36 +82,38 @@ struct State {
 
 #[derive(Default)]
 struct Sent {
-    /// Each life with the next number, from the first to the present.
+    /// All instances of the producer in order, each with its next number.
     lives: Vec<(Life, u64)>,
-    /// The first of the last readings.
+    /// The number of the first final reading.
     last_from: Option<u64>,
     done: bool,
 }
 
 #[derive(Default)]
 struct Received {
-    /// Which readings it wants.
+    /// The kind of readings that the consumer selects, or `None` for all readings.
     kind: Option<u64>,
     producers: BTreeSet<PeerId>,
     gaps: BTreeMap<PeerId, Gaps<Life>>,
     chosen: BTreeMap<PeerId, Chosen>,
 }
 
-/// What a consumer with criteria has received of a producer. Told is what was sent while it was not subscribed,
-/// whether or not it would have been chosen: so it is told of no less than it misses.
+/// The progress of a consumer with criteria for one producer.
+///
+/// Loss reports count every reading that was sent while the consumer was not subscribed, whether or
+/// not it matches the criteria. The reported count is therefore an upper bound of the actual loss.
 #[derive(Clone, Copy, Default)]
 struct Chosen {
     at: Option<(Life, u64)>,
     told: u64,
     missed: u64,
-    /// All that is chosen has been received from this number on.
+    /// The number from which all matching readings have been received.
     unbroken_from: u64,
 }
 
 impl Chosen {
-    /// Whether it has received all that it wants of the `next` readings of `life`, or was told of what is missing where it
-    /// `may_miss` some.
+    /// Returns whether all matching readings among the first `next` readings of `life` have been
+    /// received or, if `may_miss` is set, reported as lost.
     fn has_all_of(&self, life: Life, next: u64, kind: u64, may_miss: bool) -> bool {
         let Some((_, due)) = self.at.filter(|(at, _)| *at == life) else {
             return false;
@@ -121,12 +125,12 @@ impl Chosen {
     fn take(&mut self, reading: &Reading, kind: u64) -> Result<u64, String> {
         let Reading { life, number, .. } = *reading;
         if number % KINDS != kind {
-            return Err(format!("only numbers of kind {kind} are wanted"));
+            return Err(format!("the criteria only select kind {kind}"));
         }
         let missing = match self.at {
             Some((at, next)) if at == life => {
                 if number < next {
-                    return Err(format!("number {next} was due"));
+                    return Err(format!("expected number {next}"));
                 }
                 (next..number)
                     .filter(|number| number % KINDS == kind)
@@ -145,7 +149,7 @@ impl Chosen {
         if self.missed > self.told {
             let told = self.told;
             return Err(format!(
-                "{} are missing, and it was told of {told}",
+                "{} readings are missing, but only {told} were reported as lost",
                 self.missed
             ));
         }
@@ -167,12 +171,12 @@ impl Board {
         self.phase.subscribe()
     }
 
-    /// Lets nobody go any more.
+    /// Ends the churn of producers and consumers.
     pub(super) fn stay(&self) {
         self.phase.send_replace(Phase::Staying);
     }
 
-    /// Lets all producers send `readings` more, and then no more.
+    /// Instructs all producers to send `readings` more readings and then stop.
     pub(super) fn finish(&self, readings: u64) {
         self.phase.send_replace(Phase::Last(readings));
     }
@@ -184,7 +188,8 @@ impl Board {
         (sent.last_from, sent.done) = (None, false);
     }
 
-    /// A reading is about to be sent: it may arrive even where the life ends before that is known.
+    /// Records a reading before it is sent, because it can arrive even if the producer ends during
+    /// the send.
     pub(super) fn sending(&self, producer: PeerId, number: u64) {
         let mut state = self.state.borrow_mut();
         if let Some((_, next)) = state
@@ -206,7 +211,7 @@ impl Board {
         state.sent.entry(producer).or_default().done = true;
     }
 
-    /// A consumer begins anew, on a node that may have had one before.
+    /// Registers a new consumer, replacing any previous consumer on the same node.
     pub(super) fn begin_consumer(&self, consumer: PeerId, kind: Option<u64>) {
         let mut state = self.state.borrow_mut();
         let received = Received {
@@ -216,7 +221,7 @@ impl Board {
         state.received.insert(consumer, received);
     }
 
-    /// A consumer has taken all there is, and is subscribed to these.
+    /// Records that a consumer has drained its queue and is subscribed to `producers`.
     pub(super) fn show(&self, consumer: PeerId, producers: Vec<PeerId>) {
         let mut state = self.state.borrow_mut();
         if let Some(received) = state.received.get_mut(&consumer) {
@@ -236,7 +241,7 @@ impl Board {
         }
     }
 
-    /// Takes note of a reading: it is none that was due before, and what is missing was told.
+    /// Records a reading, and checks that it is not a duplicate and that any gap was reported.
     pub(super) fn take(
         &self,
         consumer: PeerId,
@@ -248,7 +253,7 @@ impl Board {
         state.readings += 1;
         let sent = state.sent.get(&producer);
         let Some(received) = state.received.get_mut(&consumer) else {
-            return Err(format!("{consumer} has not begun"));
+            return Err(format!("{consumer} has not started"));
         };
         if let Some(kind) = received.kind {
             let chosen = received.chosen.entry(producer).or_default();
@@ -273,8 +278,8 @@ impl Board {
         Ok(())
     }
 
-    /// A consumer that had taken nothing for a while has found so many readings in its queue: no more than that may
-    /// hold, and the segment that filled it, and the one in hand.
+    /// Checks the number of readings that a consumer found in its queue after a pause. The limit is
+    /// the buffer size, plus the segment that filled the buffer, plus the segment being processed.
     pub(super) fn queued(&self, readings: u64) -> Result<(), String> {
         let mut state = self.state.borrow_mut();
         state.most_queued = state.most_queued.max(readings);
@@ -282,14 +287,15 @@ impl Board {
         let most = (self.setup.buffer + 2 * segment) as u64;
         if readings > most {
             return Err(format!(
-                "{readings} readings were queued, of {most} at most"
+                "{readings} queued readings exceed the maximum of {most}"
             ));
         }
         Ok(())
     }
 
-    /// Whether a consumer has something of the present life of each of its producers. It may still be subscribed to the one before, whose end is on its
-    /// way.
+    /// Returns whether a consumer has received a reading from the current instance of each of its
+    /// producers. The consumer may still be subscribed to the previous instance, whose end is in
+    /// flight.
     fn is_present(received: &Received, sent: &BTreeMap<PeerId, Sent>) -> bool {
         received.producers.iter().all(|producer| {
             let present = sent.get(producer).and_then(|sent| sent.lives.last());
@@ -301,7 +307,7 @@ impl Board {
         })
     }
 
-    /// Why not everybody is subscribed to whom it is to be; `Ok` where it is so.
+    /// Checks that every consumer has the subscriptions that the mode requires.
     pub(super) fn is_settled(&self) -> Result<(), String> {
         let state = self.state.borrow();
         let Setup {
@@ -313,12 +319,12 @@ impl Board {
         let mut late = state.received.iter();
         if let Some((consumer, _)) = late.find(|(_, it)| !Self::is_present(it, &state.sent)) {
             return Err(format!(
-                "{consumer} has nothing of a producer that is there"
+                "{consumer} has received nothing from the current instance of a producer"
             ));
         }
         let (producing, consuming) = (state.sent.len(), state.received.len());
         if producing < producers || consuming < consumers {
-            return Err(format!("only {producing} produce and {consuming} consume"));
+            return Err(format!("only {producing} producers and {consuming} consumers have started"));
         }
         let mut by_cost: Vec<PeerId> = state.sent.keys().copied().collect();
         by_cost.sort_by_key(cost);
@@ -332,7 +338,7 @@ impl Board {
                 let count = state.received.values().filter(having).count();
                 if count != max.min(consumers) {
                     return Err(format!(
-                        "{count} have one of the {max} places of {producer}"
+                        "{count} of the {max} slots of {producer} are occupied"
                     ));
                 }
             }
@@ -349,7 +355,8 @@ impl Board {
         Ok(())
     }
 
-    /// Why not every consumer has received the last readings of those that it is subscribed to; `Ok` where it has.
+    /// Checks that every consumer has received the final readings of the producers to which it is
+    /// subscribed.
     pub(super) fn all_received(&self) -> Result<(), String> {
         let state = self.state.borrow();
         for (consumer, received) in &state.received {
@@ -362,7 +369,8 @@ impl Board {
                 else {
                     return Err(format!("{producer} is not done"));
                 };
-                // A consumer that is dropped even now because the network is slow has been told of all that it misses.
+                // A slow network can get a consumer disconnected even now. All of its losses must
+                // then have been reported.
                 let may_miss = self.setup.disconnect_lagging;
                 let has_all = match received.kind {
                     Some(kind) => {
@@ -380,7 +388,8 @@ impl Board {
                 };
                 if !has_all {
                     return Err(format!(
-                        "{consumer} has not just the readings from {from} to {next} of {producer}"
+                        "{consumer} has not received exactly the readings from {from} to {next} \
+                         of {producer}"
                     ));
                 }
             }
@@ -392,13 +401,14 @@ impl Board {
         let state = self.state.borrow();
         let lives: usize = state.sent.values().map(|sent| sent.lives.len()).sum();
         format!(
-            "{} readings of {lives} lives received, {} missing and told of, {} queued at most",
+            "{} readings received from {lives} producer instances, {} reported as missing, at \
+             most {} queued",
             state.readings, state.missing, state.most_queued
         )
     }
 }
 
-/// What speaks against a producer, for a consumer that does not want all.
+/// Returns the cost by which a consumer with a producer limit ranks `producer`. Lower is preferred.
 pub(super) fn cost(producer: &PeerId) -> u64 {
     let bytes = producer.as_bytes();
     bytes[..8]

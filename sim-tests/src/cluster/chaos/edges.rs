@@ -1,4 +1,4 @@
-//! Whether conditions complete on their edges.
+//! Checks that conditions are edge-triggered.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -6,11 +6,12 @@ use std::task::{Context, Poll};
 
 use smalti_core::streams::{Subscribed, When};
 
-/// Watches both sides of one condition: they complete in turn, and only when true.
+/// Watches a condition and its negation, which must complete alternately and only when they are
+/// true.
 pub(super) struct Edges {
     subscribed: Subscribed,
     unsubscribed: Subscribed,
-    /// Which completed last.
+    /// Whether `subscribed` completed last, or `None` if neither condition has completed.
     last: Option<bool>,
     seen: u64,
 }
@@ -25,12 +26,13 @@ impl Edges {
         }
     }
 
-    /// How often either has completed.
+    /// Returns the total number of completions.
     pub(super) const fn seen(&self) -> u64 {
         self.seen
     }
 
-    /// Ready with what is wrong. Both are polled each time, so that they see the same states.
+    /// Polls for a violation and returns its description. Both conditions are polled every time, so
+    /// that they observe the same states.
     pub(super) fn poll_wrong(&mut self, cx: &mut Context<'_>) -> Poll<String> {
         let completed = [
             Pin::new(&mut self.subscribed).poll(cx) == Poll::Ready(Ok(())),
@@ -38,7 +40,7 @@ impl Edges {
         ];
         let now = match completed {
             [false, false] => return self.agree(),
-            [true, true] => return Poll::Ready("a condition and its contrary complete".into()),
+            [true, true] => return Poll::Ready("a condition and its negation both completed".into()),
             [true, false] => true,
             [false, true] => false,
         };
@@ -50,7 +52,7 @@ impl Edges {
         self.agree()
     }
 
-    /// What completed last is what is true.
+    /// Checks that the condition that completed last is the one that currently holds.
     fn agree(&self) -> Poll<String> {
         let (is, is_not) = (
             self.subscribed.is_condition_met(),
@@ -58,7 +60,7 @@ impl Edges {
         );
         if is == is_not || self.last != Some(is) {
             let last = self.last;
-            return Poll::Ready(format!("{last:?} has completed last, now it is {is}"));
+            return Poll::Ready(format!("the last completed condition is {last:?}, but the current state is {is}"));
         }
         Poll::Pending
     }

@@ -1,6 +1,6 @@
-//! `streams-chaos`: producers and consumers come and go, stall, wait for places and choose among each other, while
-//! everything else goes wrong too. The last phase runs [short-lived](short_lived) producers and
-//! consumers.
+//! `streams-chaos`: producers and consumers are created and dropped, stall, wait for slots and
+//! switch producers, while all kinds of faults are injected. The last phase runs
+//! [short-lived](short_lived) producers and consumers.
 
 mod apps;
 mod board;
@@ -23,31 +23,31 @@ use crate::{Nodes, Options, Outcome, Scenario};
 /// The scenario `streams-chaos`.
 pub struct StreamsChaos;
 
-/// How long things go wrong, and applications come and go.
+/// The duration of the phase with faults and application churn.
 const TROUBLE: Duration = Duration::from_secs(40);
-/// How long a connection that is dead may be thought alive.
+/// The maximum time until a dead connection is detected.
 const CALMS_DOWN: Duration = Duration::from_secs(15);
-/// How long consumers may take afterwards to be subscribed as they are to be.
+/// The time limit for the expected subscriptions to be established after the faults.
 const SETTLES_WITHIN: Duration = Duration::from_secs(120);
-/// Readings that each producer sends then, which all must arrive.
+/// The number of final readings that each producer then sends, all of which must arrive.
 const LAST_READINGS: u64 = 200;
-/// How long that may take.
+/// The time limit for the final readings to arrive.
 const ARRIVES_WITHIN: Duration = Duration::from_secs(60);
-/// How often the board is looked at.
+/// The interval between progress checks.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// Which node subscribes to which in the end.
+/// The subscriptions that are expected at the end of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mode {
-    /// Everybody to all.
+    /// Every consumer subscribes to every producer.
     All,
-    /// As many to each producer as have a place there.
+    /// Each producer admits at most this many consumers.
     FewPlaces(usize),
-    /// Each to so many, those that it prefers.
+    /// Each consumer subscribes to this many of its preferred producers.
     FewProducers(usize),
 }
 
-/// What is drawn for the streams of a run.
+/// The stream parameters generated from the seed.
 #[derive(Clone, Debug)]
 struct Setup {
     producers: usize,
@@ -55,16 +55,16 @@ struct Setup {
     mode: Mode,
     /// The mean time between two readings.
     pace: Duration,
-    /// The bytes of a reading, and little more.
+    /// The payload length of a reading in bytes. The encoded reading is slightly longer.
     len: usize,
-    /// Of the queues at both ends.
+    /// The capacity of the queues at both ends.
     buffer: usize,
     disconnect_lagging: bool,
-    /// Bytes per second.
+    /// The egress limit in bytes per second.
     max_egress: Option<u64>,
-    /// Whether every other consumer wants only some of the readings.
+    /// Whether every second consumer filters the readings.
     criteria: bool,
-    /// Whether consumers take nothing for a while now and then.
+    /// Whether consumers occasionally pause reading.
     stalls: bool,
 }
 
@@ -79,7 +79,7 @@ impl Setup {
         };
         let pace = between(rng, Duration::from_millis(2), Duration::from_millis(40));
         let len = 100 + below(rng, 3_000) as usize;
-        // Enough for all that is sent, though not at once.
+        // The limit covers the average send rate, but not bursts.
         let needed = 2 * len as u64 * 1_000_000 / pace.as_micros() as u64;
         Self {
             producers,
@@ -102,7 +102,7 @@ impl Scenario for StreamsChaos {
     }
 
     fn description(&self) -> &'static str {
-        "producers and consumers come and go, and every gap is told with its size"
+        "producers and consumers are created and dropped; every gap is reported with its size"
     }
 
     fn nodes(&self) -> Nodes {
@@ -123,7 +123,8 @@ impl Scenario for StreamsChaos {
             format!("{config:?}"),
             format!("{setup:?}"),
         ];
-        // Packets that overtake each other are lost ones to QUIC's recovery. It sends less then than these applications need.
+        // QUIC's loss recovery treats reordered packets as lost, which reduces throughput below
+        // what these applications need.
         let clears_links = options.full_stack;
         let findings = Findings::default();
         let board = Board::new(setup.clone(), findings.clone());
@@ -191,7 +192,7 @@ async fn script(
     let calm = control.elapsed();
     while let Err(cause) = board.is_settled() {
         if control.elapsed() > calm + SETTLES_WITHIN {
-            return Err(format!("{SETTLES_WITHIN:?} after the last fault {cause}"));
+            return Err(format!("{SETTLES_WITHIN:?} after the last fault: {cause}"));
         }
         control.sleep(LOOK_EVERY).await;
     }
@@ -199,7 +200,7 @@ async fn script(
     let finished = control.elapsed();
     while let Err(cause) = board.all_received() {
         if control.elapsed() > finished + ARRIVES_WITHIN {
-            return Err(format!("{ARRIVES_WITHIN:?} after all was settled {cause}"));
+            return Err(format!("{ARRIVES_WITHIN:?} after the subscriptions settled: {cause}"));
         }
         control.sleep(LOOK_EVERY).await;
     }

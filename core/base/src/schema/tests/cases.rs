@@ -1,4 +1,4 @@
-//! Cases that were once read wrongly.
+//! Regression tests for values that were decoded incorrectly.
 
 use std::collections::BTreeMap;
 
@@ -56,7 +56,7 @@ fn a_number_becomes_a_float_where_it_keeps_its_value() {
 
 #[test]
 fn values_may_be_as_long_and_as_deep_as_for_equal_types() {
-    // More parts than bytes, by more than a million.
+    // The number of nested values exceeds the number of bytes by more than a million.
     let long = vec![(7_u8,); 1_100_000];
     let is_read = read(&long) == Ok(long);
     assert!(is_read);
@@ -101,7 +101,7 @@ types! {
     }
 }
 
-/// Reads sequences of two elements.
+/// A type that accepts only sequences of two elements.
 struct Two;
 
 impl<'de> Deserialize<'de> for Two {
@@ -120,11 +120,11 @@ fn examples_find_the_values_that_can_be_read() {
     let others = fit::<other_halves::Pair>(schema);
     assert!(others.is_readable);
     assert_eq!(others.differences.len(), 2);
-    // A type may be read by two, each in its place.
+    // One writer type may be decoded as different types at different positions.
     let half = fit::<half::Pair>(schema);
     assert!(half.is_readable);
     assert_eq!(half.differences.len(), 1);
-    // How many elements there are is up to the value, whatever the type asks for.
+    // The length of a sequence depends on the value, even if the reader requires a fixed length.
     #[derive(Serialize, Deserialize)]
     struct Several {
         bytes: Vec<u8>,
@@ -137,11 +137,11 @@ fn examples_find_the_values_that_can_be_read() {
     let two = fit::<OnlyTwo>(Schema::of::<Several>());
     assert!(two.is_readable);
     assert!(!two.differences.is_empty());
-    // What nobody can describe is read where it is absent alone.
+    // A type that cannot be described is decodable only if it is absent.
     let any = fit::<Option<serde_json::Value>>(Schema::of::<Option<serde_json::Value>>());
     assert!(any.is_readable);
     assert!(!any.differences.is_empty());
-    // Examples of a type that holds itself twice have an end.
+    // Example generation terminates for a type that contains itself twice.
     let tree = fit::<both::Tree>(Schema::of::<both::Tree>());
     assert_eq!((tree.is_readable, tree.differences), (true, vec![]));
 }
@@ -156,14 +156,14 @@ fn nothing_is_recast_to_what_would_not_be_read() {
     struct Noted {
         note: Note,
     }
-    // serde leaves out an option, and nothing around it.
+    // serde fills a missing option, but not a newtype around an option.
     let noted = Schema::of::<Noted>();
     assert!(decode_as::<Noted>(&[], Schema::of::<Empty>()).is_err());
     assert!(recast(&[], Schema::of::<Empty>(), noted).is_err());
-    // Nothing is no option with nothing in it.
+    // A unit is converted to `None`, not to `Some(())`.
     let nothing = recast(&[], Schema::of::<()>(), Schema::of::<Option<()>>());
     assert_eq!(nothing, Ok(vec![0]));
-    // All numbers fit where their value does.
+    // An integer converts to any width that can hold its value.
     let number = recast(&[5], Schema::of::<u128>(), Schema::of::<u8>());
     assert_eq!(number, Ok(vec![5]));
 }

@@ -1,12 +1,13 @@
-//! What becomes of data when a type changes: each row is one change, and tells what each of the two types reads of the other's data.
+//! Schema evolution tests. Each case is one change to a type, with the results of decoding in both
+//! directions.
 //!
-//! The book's table tells the same for streams, commands and collections: see `node::groups::commands::table`.
+//! The book has the corresponding table for streams, commands and collections.
 
 use std::fmt::Debug;
 
 use super::read;
 
-fn shown(read: Result<impl Debug, String>) -> String {
+fn to_text(read: Result<impl Debug, String>) -> String {
     read.map_or_else(|error| error, |value| format!("{value:?}"))
 }
 
@@ -29,8 +30,8 @@ macro_rules! changes {
                 $(#[derive(Debug, serde::Serialize, serde::Deserialize)] $new)*
                 pub(super) fn value() -> Order { $new_value }
             }
-            assert_eq!(shown(read::<new::Order, _>(&old::value())), $by_new);
-            assert_eq!(shown(read::<old::Order, _>(&new::value())), $by_old);
+            assert_eq!(to_text(read::<new::Order, _>(&old::value())), $by_new);
+            assert_eq!(to_text(read::<old::Order, _>(&new::value())), $by_old);
         }
     )*};
 }

@@ -1,4 +1,5 @@
-//! Types that are made while a test runs. They ask serde what `#[derive(Serialize, Deserialize)]` would have asked.
+//! Types that are constructed at run time. They make the same serde calls as
+//! `#[derive(Serialize, Deserialize)]`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -27,18 +28,18 @@ pub(super) enum Type {
     Number(Primitive),
     Option(Box<Type>),
     Sequence(Box<Type>),
-    /// Its keys are texts.
+    /// A map with string keys.
     Map(Box<Type>),
     Tuple(Vec<Type>),
     Struct(&'static str, Parts),
     Enum(&'static str, Vec<Variant>),
 }
 
-/// What a struct or a variant holds.
+/// The body of a struct or a variant.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Parts {
     None,
-    /// Without names; a single one makes a newtype.
+    /// Unnamed fields. A single field is a newtype.
     Tuple(Vec<Type>),
     Fields {
         fields: Vec<Field>,
@@ -50,7 +51,7 @@ pub(super) enum Parts {
 pub(super) struct Field {
     pub(super) name: &'static str,
     pub(super) alias: Option<&'static str>,
-    /// Has `#[serde(default)]`.
+    /// Whether the field has `#[serde(default)]`.
     pub(super) has_default: bool,
     pub(super) of: Type,
 }
@@ -59,7 +60,7 @@ pub(super) struct Field {
 pub(super) struct Variant {
     pub(super) name: &'static str,
     pub(super) alias: Option<&'static str>,
-    /// Has `#[serde(other)]`, and no parts.
+    /// Whether the variant has `#[serde(other)]`, which requires a unit variant.
     pub(super) is_other: bool,
     pub(super) parts: Parts,
 }
@@ -73,7 +74,7 @@ pub(super) enum Value {
     Signed(i128),
     Unsigned(u128),
     Option(Option<Box<Value>>),
-    /// Elements, parts or fields, in the order of the type.
+    /// Elements or fields, in declaration order.
     Parts(Vec<Value>),
     Map(BTreeMap<String, Value>),
     Variant(usize, Box<Value>),
@@ -114,7 +115,7 @@ impl Type {
         Shape::Type(types.len() - 1)
     }
 
-    /// What `Default` gives; an enum has its first variant without parts for that.
+    /// Returns the default value. The default of an enum is its first unit variant.
     pub(super) fn default(&self) -> Option<Value> {
         Some(match self {
             Self::Unit => Value::Unit,
@@ -164,10 +165,10 @@ pub(super) const fn is_signed(kind: Primitive) -> bool {
     matches!(kind, I8 | I16 | I32 | I64 | I128)
 }
 
-/// A value of a type.
+/// A value together with its type.
 pub(super) struct Typed<'a>(pub(super) &'a Type, pub(super) &'a Value);
 
-/// Writes the parts that `$types` say by a method of what `$writer` is.
+/// Serializes `$values`, whose types are `$types`, by calling `$method` on `$writer`.
 macro_rules! parts {
     ($writer:expr, $method:ident($($name:ident)?), $types:expr, $values:expr) => {{
         let mut writer = $writer?;
@@ -259,12 +260,12 @@ impl Serialize for Typed<'_> {
                     _ => to.serialize_unit_variant(name, index, variant.name),
                 }
             }
-            (of, value) => panic!("{value:?} is no {of:?}"),
+            (of, value) => panic!("{value:?} is not a value of {of:?}"),
         }
     }
 }
 
-/// Names as a derived type has them, in memory that is kept.
+/// Interns a list of names, because serde requires a `'static` slice.
 fn names(names: impl Iterator<Item = &'static str>) -> &'static [&'static str] {
     static KEPT: Mutex<BTreeSet<&'static [&'static str]>> = Mutex::new(BTreeSet::new());
     let names: Vec<_> = names.collect();
@@ -293,17 +294,17 @@ fn variant_names(variants: &[Variant]) -> &'static [&'static str] {
     )
 }
 
-/// Reads a value of the type.
+/// Deserializes a value of the type.
 impl<'de> DeserializeSeed<'de> for &Type {
     type Value = Value;
 
     fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<Value, D::Error> {
-        /// Reads a number of the type that `$kind` says.
+        /// Deserializes an integer of the type `$kind`.
         macro_rules! number {
             ($kind:expr, $($name:ident $type:ident $value:ident),*) => {
                 match $kind {
                     $(Primitive::$name => $type::deserialize(from).map(|it| Value::$value(it.into())),)*
-                    other => panic!("{other:?} is no whole number"),
+                    other => panic!("{other:?} is not an integer type"),
                 }
             };
         }
@@ -485,9 +486,10 @@ impl<'de> Visitor<'de> for &Parts {
     }
 }
 
-/// Reads the name of a field or a variant, and gives its place. One past the last stands for fields that are passed over.
+/// Deserializes a field or variant name to its index. Ignored fields have the index one past the
+/// end.
 enum Named<'a> {
-    /// And whether others are refused.
+    /// The fields, and whether unknown fields are rejected.
     Fields(&'a [Field], bool),
     Variants(&'a [Variant]),
 }
@@ -518,7 +520,7 @@ impl Visitor<'_> for Named<'_> {
             }
         };
         let known = (at < len).then_some(at);
-        let refused = || E::invalid_value(Unexpected::Unsigned(at as u64), &"one that is there");
+        let refused = || E::invalid_value(Unexpected::Unsigned(at as u64), &"a valid index");
         known.or(others).ok_or_else(refused)
     }
 

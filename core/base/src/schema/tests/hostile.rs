@@ -1,4 +1,5 @@
-//! Schemas that no type has: a peer that sends one may send any. Work on them ends soon, and needs neither much memory nor a deep stack.
+//! Tests with malicious schemas, which a peer can send. Processing them must terminate quickly,
+//! with bounded memory and stack usage.
 
 use bytes::BytesMut;
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -11,7 +12,7 @@ use crate::schema::{
 use crate::text;
 use crate::wire::{self, DecodeError, Values};
 
-/// The stack for work on schemas alone. A Tokio worker thread has 2 MiB.
+/// The stack size for operations on schemas without values. A Tokio worker thread has 2 MiB.
 const SCHEMA_STACK_LEN: usize = 256 << 10;
 /// The stack for values of the maximum depth, in a build without optimisation.
 const VALUE_STACK_LEN: usize = 768 << 10;
@@ -46,7 +47,7 @@ fn variants(shapes: Vec<Shape>) -> Body {
     Body::Enum(numbered(shapes).collect())
 }
 
-/// Types of which each holds the next one, and the last one something else.
+/// Returns a chain of types, each of which contains the next. The last type contains `last`.
 fn chain(len: usize, last: &Shape, body: impl Fn(Shape) -> Body) -> Vec<Body> {
     let next = |at| match at {
         _ if at == len => last.clone(),
@@ -151,7 +152,7 @@ fn hostile() -> Vec<(&'static str, Vec<Body>)> {
     ]
 }
 
-/// May be made of nothing, and is large.
+/// A large type that can be decoded from zero bytes.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Large {
@@ -172,7 +173,7 @@ enum Tree {
     Several(Vec<Tree>),
 }
 
-/// Reads the data as `T`, and looks beforehand whether that can be.
+/// Checks the compatibility of `T` with `schema`, and then decodes each input as `T`.
 fn read<T: DeserializeOwned>(schema: &Schema, data: &[&[u8]]) {
     let fit = fit::<T>(schema);
     for data in data {

@@ -1,4 +1,4 @@
-//! What must hold of all types and values.
+//! Property tests over random types and values.
 
 use std::collections::BTreeMap;
 
@@ -36,7 +36,7 @@ fn choices(len: usize) -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(any::<u8>(), 0..len)
 }
 
-/// What the properties rest on.
+/// The property tests rely on this equivalence.
 #[test]
 fn a_described_type_is_like_a_derived_one() {
     #[derive(Serialize, Deserialize)]
@@ -114,13 +114,18 @@ fn a_described_type_is_like_a_derived_one() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(5_000))]
 
-    /// The bytes with their schema are what JSON is: they describe themselves. So serde makes the same of both, but for these:
+    /// Bytes with their schema are self-describing like JSON, so serde decodes both identically,
+    /// with these exceptions:
     ///
-    /// - Bytes are a list of numbers in JSON, and here something of their own that is also read as a text. No type has them.
-    /// - Numbers with a fraction may lose digits in JSON. Here they are taken only where they keep their value. No type has them.
-    /// - Keys of maps are texts in JSON, whatever they were. Here they stay what they are. All keys are texts.
-    /// - An option that holds nothing but an option or a unit is `null` in JSON, which is read as `None`. Here it keeps its levels.
-    ///   Such values are left out: the writer itself does not read them back from JSON.
+    /// - JSON encodes byte strings as lists of numbers. Here they are a separate type that can also
+    ///   be decoded as a string. The random types contain no byte strings.
+    /// - Floats may lose precision in JSON. Here they are converted only without loss. The random
+    ///   types contain no floats.
+    /// - JSON converts all map keys to strings. Here keys retain their types. The random types have
+    ///   only string keys.
+    /// - JSON encodes `Some(None)` and `Some(())` as `null`, which is decoded as `None`. Here they
+    ///   retain their levels. The test skips such values, because they do not round-trip through
+    ///   JSON.
     #[test]
     fn a_value_is_read_as_if_it_were_json(choices in choices(150)) {
         let mut choices = Choices::new(&choices);
@@ -144,7 +149,8 @@ proptest! {
         );
     }
 
-    /// Numbers are small: whether one fits depends on the value, and on no type.
+    /// The test uses small integers, because a range error depends on the value and not on the
+    /// type.
     #[test]
     fn a_type_fits_where_its_values_are_read(choices in choices(150)) {
         let mut choices = Choices::new(&choices);
@@ -166,7 +172,7 @@ proptest! {
         }
     }
 
-    /// Attributes such as an alias are in no schema, so the types have none.
+    /// Schemas do not contain attributes such as aliases, so these types have none.
     #[test]
     fn a_recast_value_is_the_one_that_is_read(choices in choices(150)) {
         let mut choices = Choices::without_attributes(&choices);

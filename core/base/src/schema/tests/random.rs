@@ -1,19 +1,20 @@
-//! Random types, types that have changed, and values.
+//! Generators for random types, modified types and values.
 
 use super::dynamic::{Field, Parts, Type, Value, Variant, is_signed};
 use crate::schema::shape::Primitive::{self, I8, I16, I32, I64, I128, U8, U16, U32, U64, U128};
 
 const NUMBERS: [Primitive; 10] = [U8, U16, U32, U64, U128, I8, I16, I32, I64, I128];
 const TYPES: [&str; 2] = ["Order", "Line"];
-/// So few that types which have nothing to do with each other often share some.
+/// There are few names, so that unrelated types often share some.
 const FIELDS: [&str; 4] = ["id", "price", "count", "note"];
 const VARIANTS: [&str; 4] = ["Limit", "Market", "Stop", "note"];
 const TEXTS: [&str; 6] = ["1", "id", "note", "Limit", "Market", "longer text"];
 
-/// Decisions made of bytes. The first way is taken where these have run out, so that fewer bytes make a simpler case.
+/// A source of decisions that consumes bytes. When the bytes run out, it takes the first
+/// alternative, so that shorter inputs produce simpler cases.
 pub(super) struct Choices<'a> {
     bytes: &'a [u8],
-    /// Whether types have attributes that their schemas do not tell.
+    /// Whether types may have serde attributes that do not appear in their schemas.
     has_attributes: bool,
 }
 
@@ -44,7 +45,7 @@ impl<'a> Choices<'a> {
         all[self.below(all.len())]
     }
 
-    /// Whether something happens that does so once in `times`.
+    /// Returns `true` with a probability of one in `times`.
     fn is_rare(&mut self, times: usize) -> bool {
         self.below(times) == times - 1
     }
@@ -58,7 +59,7 @@ impl<'a> Choices<'a> {
     }
 }
 
-/// A type that nests no deeper than `depth`.
+/// Generates a type with at most `depth` levels of nesting.
 pub(super) fn a_type(choices: &mut Choices<'_>, depth: usize) -> Type {
     let kinds = if depth == 0 { 5 } else { 20 };
     let inner = depth.saturating_sub(1);
@@ -117,7 +118,7 @@ fn a_variant(choices: &mut Choices<'_>, depth: usize) -> Variant {
     }
 }
 
-/// Leaves the first of each name, and no alias that is a name.
+/// Removes entries with duplicate names, and aliases that collide with a name.
 fn distinct<T>(all: &mut Vec<T>, names: fn(&mut T) -> (&'static str, &mut Option<&'static str>)) {
     let mut seen = Vec::new();
     all.retain_mut(|it| {
@@ -133,7 +134,7 @@ fn distinct<T>(all: &mut Vec<T>, names: fn(&mut T) -> (&'static str, &mut Option
     }
 }
 
-/// A type that reads what `writer` writes, or should: mostly the same with a few changes.
+/// Generates a reader type, which is usually `writer` with a few changes.
 pub(super) fn a_reader(choices: &mut Choices<'_>, writer: &Type) -> Type {
     if choices.is_rare(16) {
         return a_type(choices, 2);
@@ -210,7 +211,7 @@ fn change_parts(choices: &mut Choices<'_>, parts: &mut Parts) {
     }
 }
 
-/// Changes, adds, removes or moves one of `all`.
+/// Changes, adds, removes or moves one element of `all`.
 fn change_one<T>(
     choices: &mut Choices<'_>,
     all: &mut Vec<T>,
@@ -227,15 +228,15 @@ fn change_one<T>(
     }
 }
 
-/// Which values are made.
+/// The range of generated values.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Values {
     All,
-    /// Those with numbers that fit each type.
+    /// Only values whose integers fit every integer type.
     Small,
 }
 
-/// A value of this type; `None` where it has an enum without variants.
+/// Generates a value of this type. Returns `None` if that requires a value of an empty enum.
 pub(super) fn a_value(choices: &mut Choices<'_>, of: &Type, values: Values) -> Option<Value> {
     let mut several = |types: &[Type]| {
         let values = types.iter().map(|of| a_value(choices, of, values));
@@ -286,7 +287,7 @@ fn a_number(choices: &mut Choices<'_>, kind: Primitive, values: Values) -> Value
         _ => 128,
     };
     let small = choices.below(128) as u8;
-    // Of so many bits that other types of numbers have it or just have it not.
+    // Choose a bit width at or just beyond the limit of another integer type.
     let spare = 128 - bits.min(choices.one_of(&[7, 8, 15, 16, 31, 32, 63, 64, 127, 128]));
     match (is_signed(kind), values) {
         (true, Values::Small) => Value::Signed(small.into()),

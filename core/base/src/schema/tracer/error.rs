@@ -1,26 +1,26 @@
-//! How a pass over a type ends early.
+//! The error that ends a tracing pass early.
 
 use std::fmt;
 
 use serde::de;
 
-/// Why a pass failed.
+/// The reason why a pass failed.
 #[derive(Debug)]
 pub(super) enum Error {
-    /// The type did not take a value.
+    /// The type rejected a sample.
     Refused,
-    /// Something will be tried differently in the next pass.
+    /// The next pass will make a different choice.
     Retry,
-    /// Nothing more can be tried here, or a bound was met.
+    /// No alternatives remain at this position, or a limit was reached.
     Stuck,
 }
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Refused => "a sample was refused",
-            Self::Retry => "something else is to be tried",
-            Self::Stuck => "nothing more can be traced here",
+            Self::Refused => "a sample was rejected",
+            Self::Retry => "the pass must be retried with another choice",
+            Self::Stuck => "no alternatives remain",
         })
     }
 }

@@ -1,12 +1,14 @@
-//! The deserializer that invents a value and notes what it is asked for.
+//! A deserializer that generates a value and records the requests of the type.
 //!
-//! It has two moods. *Exploring*, it shows as much as it can: an option is there, a sequence has an
-//! element, an enum takes a variant not seen yet. *Finishing*, it makes the smallest value it knows how to
-//! make: it does so inside a type that is known already, and where a type meets itself.
+//! The tracer has two modes. When *exploring*, it reveals as much as possible: an option is `Some`,
+//! a sequence has an element, and an enum takes an unvisited variant. When *finishing*, it
+//! generates the smallest value that it can. It finishes inside types that are already known and at
+//! recursive occurrences of a type.
 //!
-//! A type that cannot be given a value makes the whole pass fail, so nothing is decided in the middle
-//! of one: a failed pass leaves a mark (the next sample at that place, one more attempt at that variant) and the next
-//! pass comes out differently. The trace ends when passes leave no more marks.
+//! If no value can be generated for a type, the whole pass fails, so the tracer cannot backtrack
+//! within a pass. Instead, a failed pass updates the tracer's state (the next sample at that
+//! position, or the attempt count of that variant), and the next pass makes different choices.
+//! Tracing ends when passes no longer update the state.
 
 mod error;
 mod place;
@@ -23,40 +25,40 @@ use serde::de::DeserializeOwned;
 use super::labels::{Labels, Shifted};
 use super::shape::{Schema, Shape};
 
-/// The most passes over one type: each shows a variant or refuses a sample.
+/// The maximum number of passes for one type. Each pass visits a variant or rejects a sample.
 const PASSES_MAX: usize = 8_192;
-/// The most passes in a row that may tell nothing new before the trace ends.
+/// The maximum number of consecutive passes without progress.
 const PASSES_STALLED_MAX: usize = 24;
-/// The most values invented over all passes.
+/// The maximum number of values generated in all passes.
 const STEPS_MAX: usize = 1 << 20;
-/// The deepest nesting at which something is still explored.
+/// The maximum depth at which types are explored.
 const EXPLORE_DEPTH_MAX: usize = 64;
-/// The deepest nesting at which a value is still made.
+/// The maximum depth at which values are generated.
 const DEPTH_MAX: usize = 112;
-/// The most samples tried anew over the whole trace.
+/// The maximum number of rejected samples that are replaced in one trace.
 const REFUSALS_MAX: usize = 1_024;
-/// The most failures of a type or variant for reasons other than a refused sample.
+/// The maximum number of failures of a type or variant for reasons other than a rejected sample.
 const ATTEMPTS_MAX: u8 = 3;
 
-/// A named type, as far as it was traced.
+/// The part of a named type that has been traced so far.
 #[derive(Debug)]
 pub(super) struct Node {
     pub(super) name: &'static str,
-    /// The names that variants are read by; `None` for a struct, which has one body.
+    /// The variant names that the type accepts, or `None` for a struct, which has one body.
     pub(super) variants: Option<&'static [&'static str]>,
     pub(super) bodies: Vec<Shape>,
 }
 
-/// What tracing a type gives.
+/// The result of tracing a type.
 pub(super) struct Traced {
     pub(super) schema: Schema,
-    /// Whether all values that were invented came back when they were encoded and decoded.
+    /// Whether all generated values survived a round trip through the codec.
     pub(super) comes_back: bool,
-    /// A variant that is read as another one.
+    /// A variant that would be decoded as a different variant.
     pub(super) shifted: Option<Shifted>,
 }
 
-/// Traces `T`; `comes_back` tells of a value whether it can be encoded and decoded.
+/// Traces `T`. `comes_back` returns whether a value can be encoded and decoded again.
 pub(super) fn trace<T: Serialize + DeserializeOwned>(comes_back: impl Fn(&T) -> bool) -> Traced {
     let (mut labels, mut do_all_come_back) = (Labels::default(), true);
     let value = Cell::new(None);
@@ -64,7 +66,7 @@ pub(super) fn trace<T: Serialize + DeserializeOwned>(comes_back: impl Fn(&T) -> 
         &|at| T::deserialize(at).map(|made| value.set(Some(made))),
         &mut |root, nodes| {
             if let Some(value) = value.take() {
-                labels.note(&value, root, nodes);
+                labels.record(&value, root, nodes);
                 do_all_come_back &= comes_back(&value);
             }
         },
@@ -77,7 +79,7 @@ pub(super) fn trace<T: Serialize + DeserializeOwned>(comes_back: impl Fn(&T) -> 
     }
 }
 
-/// The shape of a type that `deserialize` makes a value of; `look` is called after each that was made.
+/// Traces the type that `deserialize` constructs, and calls `look` after each successful pass.
 fn trace_by(
     deserialize: &dyn Fn(At<'_>) -> Result<(), Error>,
     look: &mut dyn FnMut(&Shape, &[Node]),
@@ -110,7 +112,7 @@ fn trace_by(
     (root, tracer.nodes)
 }
 
-/// A place in a value: a named type, and the way from there.
+/// A position in a value, as a named type and a path within that type.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Place {
     node: Option<usize>,
@@ -125,9 +127,9 @@ impl Place {
     }
 }
 
-/// Tells named types apart while they are traced, generic ones by what they are made of.
+/// The identity of a named type during tracing. Instances of a generic type have different keys.
 ///
-/// `type_name` serves as an identity here and is part of no digest.
+/// `type_name` serves only as an identity here, and is not part of any digest.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Key {
     name: &'static str,
@@ -135,16 +137,16 @@ struct Key {
     visitor: &'static str,
 }
 
-/// How far one body of a named type (a struct has one, an enum one for each variant) is known.
+/// The tracing progress of one body. A struct has one body, and an enum has one per variant.
 #[derive(Clone, Default)]
 struct Progress {
-    /// A value was made of it while exploring.
+    /// Whether a value of this body was generated while exploring.
     explored: bool,
-    /// Failures while exploring.
+    /// The number of failures while exploring.
     attempts: u8,
-    /// No value could be made of it while finishing.
+    /// Whether generating a value failed while finishing.
     dead_end: bool,
-    /// How many times it is being made right now.
+    /// The number of values of this body that are currently being generated.
     active: usize,
 }
 
@@ -153,21 +155,21 @@ struct Tracer {
     pass: usize,
     steps: usize,
     refusals: usize,
-    /// Counts everything that makes a later pass come out differently.
+    /// The number of state updates that affect later passes.
     marks: usize,
     nodes: Vec<Node>,
     progress: Vec<Vec<Progress>>,
-    /// For each node, the first body of which a value was made. Making it took only nodes that had such a
-    /// body before, so going by these alone always ends.
+    /// For each node, the first body for which a value was generated. That value used only nodes
+    /// that already had such a body, so following these bodies always terminates.
     known_body: Vec<Option<usize>>,
     keys: BTreeMap<Key, usize>,
-    /// The sample chosen at a place, where it is not the first.
+    /// The index of the sample for each position that does not use its first sample.
     choices: BTreeMap<Place, usize>,
-    /// The samples handed out in this pass, in order, with the number of samples there are.
+    /// The positions sampled in this pass, in order, each with its number of available samples.
     recent: Vec<(Place, usize)>,
-    /// The nodes that this pass should go through: something behind them is not explored yet.
+    /// The nodes that this pass should visit, because they lead to an unexplored body.
     leading_on: BTreeSet<usize>,
-    /// How many nodes there were when the pass began; all later ones are new.
+    /// The number of nodes at the start of the pass. Nodes with higher indexes are new.
     known: usize,
 }
 
@@ -179,7 +181,7 @@ impl Tracer {
         self.leading_on = (0..self.known)
             .filter(|&node| self.progress[node].iter().any(Progress::is_open))
             .collect();
-        // At most one round for each node on the longest way; each adds a node or is the last.
+        // Each round adds a node or is the last, so one round per node is sufficient.
         for _ in 0..self.known {
             let more: Vec<usize> = (0..self.known)
                 .filter(|node| !self.leading_on.contains(node))
@@ -219,13 +221,13 @@ impl Tracer {
         node
     }
 
-    /// Which of `count` samples to hand out at `place`.
+    /// Returns the index of the sample to use at `place`, out of `count` samples.
     fn choose(&mut self, place: &Place, count: usize) -> usize {
         self.recent.push((place.clone(), count));
         self.choices.get(place).copied().unwrap_or(0)
     }
 
-    /// Goes on to the next sample at `place`, if there is one.
+    /// Advances to the next sample at `place`. Returns `false` if there is none.
     fn next_choice(&mut self, place: &Place, count: usize) -> bool {
         let choice = self.choices.get(place).copied().unwrap_or(0) + 1;
         if choice >= count || self.refusals >= REFUSALS_MAX {
@@ -237,8 +239,8 @@ impl Tracer {
         true
     }
 
-    /// Turns a refusal into what to do about it: another combination of the samples handed out since
-    /// `start`, of which one must be to blame.
+    /// Handles a rejection by selecting the next combination of the samples used since `start`, one
+    /// of which must have caused it.
     fn settle(&mut self, error: Error, start: usize) -> Error {
         match error {
             Error::Retry | Error::Stuck => error,
@@ -257,7 +259,7 @@ impl Tracer {
         }
     }
 
-    /// Chooses the body of `node` to make a value of.
+    /// Chooses the body of `node` for which to generate a value.
     fn body(&self, node: usize, exploring: bool) -> Option<usize> {
         let progress = &self.progress[node];
         if exploring {
@@ -268,7 +270,8 @@ impl Tracer {
                     .iter()
                     .position(|body| body.any_type(&|inner| inner != node && self.leads_on(inner)))
             };
-            // What an enum was may decide what comes after it, so that all variants take turns.
+            // The variant of an enum may determine the shapes that follow it, so rotate through all
+            // variants.
             let in_turn = || {
                 let explored: Vec<usize> = (0..progress.len())
                     .filter(|&body| progress[body].explored)
@@ -286,7 +289,7 @@ impl Tracer {
         })
     }
 
-    /// Makes a value of `body` of `node`, noting how that goes.
+    /// Generates a value for `body` of `node`, and records the outcome.
     fn make<T>(
         &mut self,
         node: usize,
@@ -313,7 +316,8 @@ impl Tracer {
                 }
                 Ok(value)
             }
-            // The innermost is blamed first; those around it get their blame once it has had all of its.
+            // The innermost body is charged first. Enclosing bodies are charged once it has no
+            // attempts left.
             Err(Error::Stuck) if progress.blame(exploring) => {
                 self.marks += 1;
                 Err(Error::Retry)
@@ -322,7 +326,7 @@ impl Tracer {
         }
     }
 
-    /// Gives what has failed another chance: there is one more type of which a value can be made.
+    /// Resets all failures, because a value can now be generated for one more type.
     fn forgive(&mut self) {
         self.marks += 1;
         for progress in self.progress.iter_mut().flatten() {
@@ -337,7 +341,7 @@ impl Progress {
         !self.explored && self.attempts < ATTEMPTS_MAX
     }
 
-    /// Notes a failure; `false` where as many as count have been noted.
+    /// Records a failure. Returns `false` if the limit had already been reached.
     fn blame(&mut self, exploring: bool) -> bool {
         if exploring {
             let counts = self.attempts < ATTEMPTS_MAX;

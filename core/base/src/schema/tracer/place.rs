@@ -1,4 +1,4 @@
-//! The deserializer of one place in a value that is invented.
+//! The tracer's implementation of `Deserializer`.
 
 use serde::de::value::U32Deserializer;
 use serde::de::{
@@ -10,10 +10,10 @@ use super::error::Error;
 use super::{DEPTH_MAX, EXPLORE_DEPTH_MAX, Key, Place, STEPS_MAX, Tracer, samples};
 use crate::schema::shape::{Name, Primitive, Shape};
 
-/// The deserializer of one place.
+/// The deserializer for one position in a generated value.
 pub(super) struct At<'t> {
     pub(super) tracer: &'t mut Tracer,
-    /// Where the shape of the place is noted.
+    /// Receives the shape of this position.
     pub(super) slot: &'t mut Shape,
     pub(super) place: Place,
     pub(super) exploring: bool,
@@ -21,7 +21,7 @@ pub(super) struct At<'t> {
 }
 
 impl<'t> At<'t> {
-    /// The same place, seen from where it is used: for the parts of what is here.
+    /// Returns the deserializer for the child at index `step`.
     fn part<'a>(&'a mut self, step: usize, slot: &'a mut Shape) -> At<'a> {
         At {
             tracer: self.tracer,
@@ -40,14 +40,14 @@ impl<'t> At<'t> {
         Ok(())
     }
 
-    /// Hands out the sample whose turn it is.
+    /// Records a primitive shape, and returns the current sample for this position.
     fn sample<S: Copy>(&mut self, kind: Primitive, samples: &[S]) -> Result<S, Error> {
         self.step()?;
         *self.slot = Shape::Primitive(kind);
         Ok(samples[self.tracer.choose(&self.place, samples.len())])
     }
 
-    /// Hands out a number of elements, then makes them.
+    /// Chooses a number of elements, and generates them.
     fn elements<T>(
         mut self,
         make: impl FnOnce(&mut Self, usize) -> Result<T, Error>,
@@ -62,7 +62,7 @@ impl<'t> At<'t> {
         let len = lens[self.tracer.choose(&place, lens.len())];
         let exploring = self.exploring;
         let result = make(&mut self, len);
-        // Of what cannot be made there may still be none.
+        // If no element can be generated, retry with an empty container.
         match result {
             Err(Error::Stuck) if exploring && len == 1 && self.tracer.next_choice(&place, 2) => {
                 Err(Error::Retry)
@@ -71,7 +71,7 @@ impl<'t> At<'t> {
         }
     }
 
-    /// Makes a value of a struct.
+    /// Generates a struct.
     fn structure<V, T>(
         mut self,
         name: &'static str,
@@ -95,7 +95,7 @@ impl<'t> At<'t> {
         })
     }
 
-    /// Notes a named type here, and tells whether to explore it.
+    /// Records a named type at this position. Returns its node and whether to explore it.
     fn enter(
         &mut self,
         name: &'static str,
@@ -117,14 +117,15 @@ impl<'t> At<'t> {
         (node, exploring)
     }
 
-    /// Makes the parts of a tuple or struct, which follow each other with nothing between.
+    /// Generates the elements of a tuple or the fields of a struct.
     fn parts<'de, V: Visitor<'de>>(
         mut self,
         len: usize,
         wrap: impl FnOnce(Vec<Shape>) -> Shape,
         visitor: V,
     ) -> Result<V::Value, Error> {
-        // Not reserved: the length is the type's word, and each part is one step of the budget.
+        // Do not preallocate, because the type may claim any length. The step budget limits the
+        // elements.
         let mut shapes = Vec::new();
         let result = visitor.visit_seq(Parts {
             at: &mut self,
@@ -136,7 +137,7 @@ impl<'t> At<'t> {
     }
 }
 
-/// Elements that each have a shape of their own.
+/// Generates elements that each have their own shape.
 struct Parts<'a, 't> {
     at: &'a mut At<'t>,
     shapes: &'a mut Vec<Shape>,
@@ -167,7 +168,7 @@ impl<'de> SeqAccess<'de> for Parts<'_, '_> {
     }
 }
 
-/// Elements or entries that share one shape.
+/// Generates elements or map entries that share one shape.
 struct Elements<'a, 't> {
     at: &'a mut At<'t>,
     key: &'a mut Shape,
@@ -183,7 +184,7 @@ impl Elements<'_, '_> {
     ) -> Result<S::Value, Error> {
         let start = self.at.tracer.recent.len();
         let mut shape = Shape::Unknown;
-        // Keys of a map are told apart by their place, so that they may take different samples.
+        // Each map key has its own position, so that keys can use different samples.
         let step = 2 + 2 * self.left + usize::from(is_key);
         let result = seed.deserialize(self.at.part(step, &mut shape));
         if is_key {
@@ -238,7 +239,7 @@ impl<'de> MapAccess<'de> for Elements<'_, '_> {
     }
 }
 
-/// One variant of an enum.
+/// The enum variant that the tracer has chosen.
 struct Chosen<'t> {
     at: At<'t>,
     variant: usize,
@@ -283,13 +284,13 @@ impl<'de> VariantAccess<'de> for At<'_> {
     }
 }
 
-/// Fields of these names, of which the first were reached.
+/// Returns the shape of named fields. `shapes` covers the leading fields that were reached.
 fn named(names: &'static [&'static str], shapes: Vec<Shape>) -> Shape {
     let names = names.iter().copied().map(Name::Borrowed);
     Shape::Fields(names.collect(), shapes)
 }
 
-/// A method that hands out a primitive.
+/// Implements deserializer methods that generate a primitive.
 macro_rules! primitive {
     ($($method:ident => $visit:ident($kind:ident, $samples:expr $(, $convert:expr)?);)*) => {$(
         fn $method<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Error> {
@@ -347,8 +348,8 @@ impl<'de> Deserializer<'de> for At<'_> {
         visitor.visit_unit()
     }
 
-    /// A type that lets the data say what it is cannot be carried by a format that does not say it: its
-    /// shape is that it is one.
+    /// The wire format cannot represent a type that requires a self-describing format. The shape
+    /// records only that requirement.
     fn deserialize_any<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Error> {
         match self.sample(Primitive::Any, &[0u8, 1, 2, 3])? {
             0 => visitor.visit_unit(),

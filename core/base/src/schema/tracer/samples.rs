@@ -1,4 +1,4 @@
-//! The values that are invented for a type, each tried where those before it were refused.
+//! Sample values for the tracer. Each sample is tried if the type has rejected the previous ones.
 
 pub(super) const BOOLS: &[bool] = &[false, true];
 pub(super) const UNSIGNED: &[u8] = &[1, 0, 2, 10, 100];
@@ -6,7 +6,7 @@ pub(super) const SIGNED: &[i8] = &[1, 0, 2, 10, 100, -1];
 pub(super) const FLOATS: &[f32] = &[1.0, 0.0, 0.5, 100.0, -1.0];
 pub(super) const CHARS: &[char] = &['a', '0', 'A', ' '];
 
-/// Texts of the usual formats.
+/// Strings in common formats.
 pub(super) const TEXTS: &[&str] = &[
     "",
     "0",
@@ -38,13 +38,13 @@ pub(super) const TEXTS: &[&str] = &[
     "{}",
 ];
 
-/// The lengths of byte strings, all of them zeroes.
+/// The lengths of the sample byte strings, which consist of zeros.
 pub(super) const BYTES_LENS: &[usize] = &[0, 1, 2, 4, 8, 12, 16, 20, 24, 32, 33, 48, 64];
 
-/// The longest of [`BYTES_LENS`].
+/// A buffer for the longest of [`BYTES_LENS`].
 pub(super) const ZEROES: [u8; 64] = [0; 64];
 
-/// Elements of a sequence, entries of a map: one shows what is inside.
+/// The lengths of sequences and maps while exploring. One element is enough to reveal the shape.
 pub(super) const LENS_EXPLORING: &[usize] = &[1, 0, 2, 3, 4];
-/// The same, where all is known and the value is to be done with.
+/// The lengths of sequences and maps while finishing, smallest first.
 pub(super) const LENS_FINISHING: &[usize] = &[0, 1, 2, 3, 4];

@@ -1,4 +1,4 @@
-//! Whole networks, step by step.
+//! Scripted tests of whole networks.
 
 use smalti_base::time::Duration;
 use smalti_base::wire::CloseCode;
@@ -37,7 +37,7 @@ fn members_bond_soon_and_once() {
     }
     assert_eq!(
         world.dials, 10,
-        "the greater id waits for the smaller to dial"
+        "the node with the greater id waits for the other node to dial"
     );
 }
 
@@ -79,14 +79,15 @@ fn idle_nodes_fall_into_step() {
     for seed in 0..10 {
         let mut world = World::with_groups(seed, 5, &[1]);
         world.latency = Duration::from_micros(100);
-        // Most take a few seconds. Two halves that are half an interval apart drift for longer.
+        // Most seeds synchronize within a few seconds. Two halves that are half an interval apart
+        // take longer.
         world.run(SECOND * 60);
         let has_sent = |_: &u32| {
             let before = world.frames;
             world.run(SECOND / 50);
             world.frames > before
         };
-        // There are 39 intervals, and ten links.
+        // The 10 s contain 39 heartbeat intervals, and there are ten links.
         let times = (0..500).filter(has_sent).count();
         assert!(times < 70, "seed {seed}: {times} times in 10 s");
     }
@@ -123,7 +124,7 @@ fn the_pings_of_a_busy_link_go_with_its_messages() {
         assert!(world.send(0, 1, 1, false) && world.send(1, 1, 0, false));
         world.run(SECOND / 10);
     }
-    // But for some answers to them.
+    // Only a few pongs need separate frames.
     let others = world.frames - before - 2 * 600;
     assert!(others < 30, "{others} frames without a message");
 }
@@ -180,7 +181,7 @@ fn both_dialling_at_once_leaves_one_link() {
         world.join(0, 1, 1);
         world.join(1, 1, 1);
         world.run(Duration::from_millis(30));
-        // Both find their link gone, and dial while the other does.
+        // Both nodes lose their link and dial simultaneously.
         for _ in 0..10 {
             world.break_links(0, 1);
             world.run(SECOND / 3);
@@ -199,7 +200,7 @@ fn both_dialling_at_once_leaves_one_link() {
 fn a_restarted_peer_is_bonded_again_at_once() {
     let mut world = World::with_groups(1, 3, &[1]);
     world.run(SECOND);
-    // Nobody hears of its end.
+    // The other nodes do not notice the crash.
     for other in [0, 1] {
         world.set_stalled(other, 2, true);
     }
@@ -218,7 +219,7 @@ fn a_restarted_peer_is_bonded_again_at_once() {
 fn who_leaves_a_group_is_unbonded_there_alone() {
     let mut world = World::with_groups(1, 3, &[1, 2]);
     world.run(SECOND);
-    assert!(world.send(2, 1, 0, true), "its last words");
+    assert!(world.send(2, 1, 0, true), "the last message is queued before leaving");
     world.leave(2, 1);
     world.run(SECOND);
     assert!(!world.is_bonded(0, 1, 2) && !world.is_bonded(2, 1, 0));
@@ -250,7 +251,7 @@ fn nodes_with_different_keys_never_bond_and_stop_trying() {
     let mut world = World::new(1, 3);
     for index in 0..3 {
         world.start(index);
-        // Node 2 says that it is in the group, and has another key.
+        // Node 2 claims to be in the group, but has another key.
         world.join(index, 1, if index == 2 { 9 } else { 1 });
     }
     world.run(SECOND * 30);
@@ -272,7 +273,7 @@ fn nodes_with_different_keys_never_bond_and_stop_trying() {
         assert!((1..=2).contains(&times), "{index} of {peer}: {times}");
         assert!(!world.is_bonded(index, 1, peer));
     }
-    assert_eq!(world.node(2).machine.links(), 0, "useless links are closed");
+    assert_eq!(world.node(2).machine.links(), 0, "unused links are closed");
     let before = world.dials;
     world.run(SECOND * 60);
     assert_eq!(world.dials, before);
@@ -301,7 +302,7 @@ fn a_stalled_peer_is_given_up_and_found_again() {
 fn a_node_that_did_not_run_gives_nobody_up_for_it() {
     let mut world = World::with_groups(1, 3, &[1]);
     world.run(SECOND);
-    // Shorter than the others' patience, longer than what two missed pings would be.
+    // The pause is shorter than the link timeout, but longer than two heartbeat intervals.
     world.pause(1, SECOND * 4);
     world.run(SECOND * 6);
     assert_mesh(&world, &[1]);
@@ -381,7 +382,7 @@ fn a_node_that_has_left_is_bonded_with_only_where_it_is_sought() {
     world.run(SECOND);
     world.answer_for(0, 1);
     world.run(SECOND * 60);
-    assert!(!world.is_bonded(0, 1, 1), "nobody has asked for it");
+    assert!(!world.is_bonded(0, 1, 1), "no peer has requested a bond");
     let seek = |peers: &[usize], world: &World| Input::Seek {
         group: group(1),
         peers: peers.iter().map(|peer| world.ids[*peer]).collect(),
@@ -397,7 +398,7 @@ fn a_node_that_has_left_is_bonded_with_only_where_it_is_sought() {
     world.run(SECOND / 2);
     assert!(!world.is_bonded(0, 1, 1) && !world.is_bonded(1, 1, 0));
     world.run(SECOND * 5);
-    assert!(world.are_bonded(1, 0, 1), "it is asked again");
+    assert!(world.are_bonded(1, 0, 1), "the bond is offered again");
     world.input(1, seek(&[], &world));
     let part = Input::Part {
         group: group(1),
@@ -405,8 +406,8 @@ fn a_node_that_has_left_is_bonded_with_only_where_it_is_sought() {
     };
     world.input(0, part);
     world.run(SECOND * 60);
-    assert!(!world.is_bonded(0, 1, 1), "nobody asks any more");
-    // In the group again, it is a member like any other.
+    assert!(!world.is_bonded(0, 1, 1), "the bond is no longer requested");
+    // After rejoining, the node is a regular member.
     world.nodes[0].as_mut().unwrap().groups.clear();
     world.join(0, 1, 1);
     world.run(SECOND * 5);

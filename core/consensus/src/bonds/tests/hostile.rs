@@ -1,4 +1,4 @@
-//! One machine against a peer made by hand.
+//! Tests one state machine against a scripted peer.
 
 use bytes::Bytes;
 use rand::SeedableRng;
@@ -22,7 +22,7 @@ pub(super) const LOCAL: PeerId = PeerId::from_bytes([5; 32]);
 pub(super) const PEER: PeerId = PeerId::from_bytes([9; 32]);
 pub(super) const EXPORTER: [u8; 32] = [7; 32];
 
-/// A machine in groups 1 and 2, and what it has said.
+/// A state machine that is in groups 1 and 2, and its outputs.
 pub(super) struct Case {
     pub(super) driver: Driver<BondsNode>,
     outputs: Vec<Output>,
@@ -33,7 +33,7 @@ impl Case {
         Self::of(LOCAL, Config::default())
     }
 
-    /// The machine of another node.
+    /// Creates the state machine of the node `local`.
     pub(super) fn of(local: PeerId, config: Config) -> Self {
         let rng = ChaCha8Rng::seed_from_u64(1);
         let mut case = Self {
@@ -51,14 +51,14 @@ impl Case {
         case
     }
 
-    /// With a link that the peer has opened.
+    /// Returns a fixture with a link that the peer has opened.
     fn linked() -> Self {
         let mut case = Self::new();
         case.open(1, PEER, 1, EXPORTER);
         case
     }
 
-    /// With a bond in group 1.
+    /// Returns a fixture with a bond in group 1.
     fn bonded() -> Self {
         let mut case = Self::linked();
         case.say(&[offer(1, 1)]);
@@ -83,7 +83,7 @@ impl Case {
         });
     }
 
-    /// A link that this node has opened.
+    /// Opens a link that this node has dialed.
     fn dialled(&mut self, link: u64, peer: PeerId) {
         self.input(Input::LinkOpened {
             link: LinkId(link),
@@ -108,7 +108,7 @@ impl Case {
         self.input(Input::Frame { link, frame });
     }
 
-    /// What it has said since it was asked last. Its transport takes everything.
+    /// Returns the items that were sent since the last call. The transport accepts every frame.
     pub(super) fn said(&mut self) -> Vec<Item> {
         let mut said = Vec::new();
         loop {
@@ -157,7 +157,7 @@ impl Case {
         assert_eq!(self.driver.machine.links(), 0);
     }
 
-    /// Lets time pass, with all that becomes due.
+    /// Advances the time and handles all timeouts.
     fn pass(&mut self, time: Duration) {
         let outputs = self.driver.advance(time).into_iter();
         self.outputs.extend(outputs.map(|(_, output)| output));
@@ -180,7 +180,7 @@ fn ends() -> Ends {
     }
 }
 
-/// The peer's offer in a group, proved with a key.
+/// Returns the peer's offer for group `number`, with a proof of key `with_key`.
 fn offer(number: u8, with_key: u8) -> Item {
     offer_on(&ends(), Side::Dialer, number, with_key)
 }
@@ -195,10 +195,10 @@ fn offer_on(ends: &Ends, side: Side, number: u8, with_key: u8) -> Item {
     }
 }
 
-/// The same proof as an answer to an offer.
+/// Returns the same offer as [`offer`], marked as a reply.
 fn answer(number: u8, with_key: u8) -> Item {
     let Item::Offer { group, proof, .. } = offer(number, with_key) else {
-        unreachable!("an offer is one");
+        unreachable!("`offer` returns an offer");
     };
     Item::Offer {
         group,
@@ -265,18 +265,18 @@ fn proofs_that_are_not_this_link_s_are_refused() {
     };
     let offers = [
         ("another key", offer(1, 3)),
-        ("the key of another group of both", offer(1, 2)),
+        ("the key of another shared group", offer(1, 2)),
         (
             "replayed from another connection",
             offer_on(&replayed, Side::Dialer, 1, 1),
         ),
         ("reflected", offer_on(&ends(), Side::Acceptor, 1, 1)),
         (
-            "reflected from a crossing link",
+            "reflected from the link of a simultaneous dial",
             offer_on(&crossed, Side::Acceptor, 1, 1),
         ),
         (
-            "made for this node by another",
+            "created by a third node",
             offer_on(&third, Side::Dialer, 1, 1),
         ),
     ];
@@ -292,7 +292,7 @@ fn proofs_that_are_not_this_link_s_are_refused() {
         };
         assert_eq!(case.events(), [refused], "{what}");
         assert_eq!(case.driver.machine.stats().wrong_proofs, 1);
-        // The other group is not touched by it.
+        // The other group is not affected.
         case.say(&[self::offer(2, 2), message(2)]);
         let bonded = Event::Bonded {
             group: group(2),
@@ -301,7 +301,7 @@ fn proofs_that_are_not_this_link_s_are_refused() {
         };
         assert_eq!(case.events(), [bonded], "{what}");
         assert_eq!(case.closed(), None, "{what}");
-        // A peer that goes on loses the link.
+        // A second invalid proof closes the link.
         case.say(&[offer]);
         case.assert_violation(NOT_PROVED);
     }
@@ -343,7 +343,7 @@ fn a_member_of_another_group_learns_that_it_is_not_known() {
 fn strangers_are_offered_nothing() {
     let mut case = Case::linked();
     assert_eq!(case.said(), []);
-    // A group that only the peer is in is none of this node's.
+    // This node offers no bond in a group that only the peer is in.
     let groups = [group(7)].into();
     case.input(Input::Peer { peer: PEER, groups });
     assert_eq!(case.said(), []);
@@ -390,7 +390,7 @@ fn a_message_that_its_group_cannot_read_closes_the_link() {
         group: group(2),
         peer: PEER,
     });
-    assert_eq!(case.closed(), None, "there is no such bond any more");
+    assert_eq!(case.closed(), None, "the bond does not exist");
     case.input(Input::Garbled {
         group: group(1),
         peer: PEER,
@@ -405,7 +405,7 @@ fn messages_before_a_proof_close_the_link() {
         case.say(&[message(number)]);
         case.assert_violation(CloseCode::GROUP_NOT_BONDED);
     }
-    // Not so where the peer may not know yet that the bond is over.
+    // A message is tolerated if the peer may not know yet that the bond has ended.
     let mut case = Case::bonded();
     case.input(Input::Left(group(1)));
     case.say(&[message(1)]);
@@ -442,14 +442,14 @@ fn an_offer_made_again_is_answered_again_and_an_answer_is_not() {
 fn a_flood_of_offers_closes_the_link() {
     type Flood = fn(u32) -> Item;
     let floods: [(&str, Flood); 3] = [
-        ("in groups that nobody knows", |i| Item::Offer {
+        ("in unknown groups", |i| Item::Offer {
             group: GroupId::from(i.to_string().as_str()),
             proof: [0; 32],
             reply: false,
             write: None,
         }),
-        ("in a group that is bonded", |_| offer(1, 1)),
-        ("taken back each time", |i| {
+        ("in a bonded group", |_| offer(1, 1)),
+        ("withdrawn each time", |i| {
             if i % 2 == 0 {
                 offer(1, 1)
             } else {
@@ -492,7 +492,7 @@ fn a_peer_that_takes_nothing_and_asks_much_is_given_up() {
         "{:?}",
         case.driver.machine.stats()
     );
-    // It goes on talking, so it is not silent.
+    // The peer keeps sending, so only the send timeout can expire.
     for number in 0..12 {
         case.pass(SECOND / 2);
         case.say(&[Item::Ping(number)]);
@@ -571,7 +571,7 @@ fn a_peer_that_cannot_be_reached_is_dialled_less_and_less() {
     assert_eq!(
         dials[0],
         Instant::from_nanos(1),
-        "at once, by the smaller id"
+        "the node with the smaller id dials immediately"
     );
     assert!(
         (25..60).contains(&dials.len()),
@@ -618,7 +618,7 @@ fn a_pong_measures_its_own_ping() {
         }));
     }
     case.pass(SECOND / 10);
-    // The first is never answered; nor is one that was not sent.
+    // Pongs for an older ping and for an unsent ping are ignored.
     case.say(&[
         Item::Pong(pings[1].0),
         Item::Pong(pings[0].0),
@@ -652,7 +652,7 @@ fn a_peer_that_does_not_answer_is_asked_again_later_and_later() {
         why,
     };
     assert_eq!(case.events(), [refused], "reported once");
-    // Whenever it answers, the bond is there.
+    // Even a late reply establishes the bond.
     case.say(&[answer(1, 1)]);
     let group = group(1);
     assert_eq!(
@@ -708,7 +708,7 @@ fn a_new_run_of_the_peer_takes_the_link_s_place() {
             why
         }]
     );
-    // What still comes over the old one is nobody's, and proofs must be made anew.
+    // Frames on the old link are ignored, and the new link requires new proofs.
     case.say_on(1, &[message(1)]);
     case.say_on(2, &[offer(1, 1)]);
     assert_eq!(case.said(), [refuse(1, NOT_PROVED)]);

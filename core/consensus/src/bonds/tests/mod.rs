@@ -1,5 +1,8 @@
-//! Whole networks in a small world (`cluster`, `random`), and one machine against a peer made by hand (`hostile`), or one that
-//! sends again what it has heard (`proofs`), or has no ticket (`tickets`).
+//! Tests of bonds.
+//!
+//! `cluster` and `random` simulate whole networks. The other modules test against a peer that is
+//! scripted (`hostile`), replays proofs (`proofs`), has no ticket (`tickets`) or claims write
+//! access (`writers`).
 
 mod cluster;
 mod hostile;

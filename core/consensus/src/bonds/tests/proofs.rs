@@ -1,4 +1,4 @@
-//! Proofs that a machine has made itself, where they prove nothing.
+//! Tests that genuine proofs cannot be reflected or replayed.
 
 use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::wire::Side;
@@ -7,7 +7,7 @@ use super::super::*;
 use super::hostile::{Case, EXPORTER, LOCAL, NOT_PROVED, PEER, refuse};
 use super::world::group;
 
-/// What a machine says when it wants a bond with a peer in group 1.
+/// Returns the offer that the state machine sends to `peer` for group 1.
 fn offer_to(case: &mut Case, peer: PeerId) -> Vec<Item> {
     let groups = [group(1)].into();
     case.input(Input::Peer { peer, groups });
@@ -16,7 +16,7 @@ fn offer_to(case: &mut Case, peer: PeerId) -> Vec<Item> {
     said
 }
 
-/// The machine is linked with a peer, and hears what proves nothing there.
+/// Asserts that the state machine refuses `offer` because of an invalid proof.
 fn is_refused(mut case: Case, offer: &[Item]) {
     case.say(offer);
     assert_eq!(case.said(), [refuse(1, NOT_PROVED)]);

@@ -1,5 +1,5 @@
-//! Random runs of two to five nodes. The world checks every frame and every event, the machines themselves after
-//! each step.
+//! Randomized runs of two to five nodes. The simulated network checks every frame and event, and
+//! the state machines check their invariants after each step.
 
 use proptest::prelude::*;
 use smalti_base::time::Duration;
@@ -39,13 +39,13 @@ fn ops() -> impl Strategy<Value = Vec<(u64, Op)>> {
             .prop_map(|(a, group, b, wait)| Op::Send(a, group, b, wait)),
         1 => (node.clone(), group, node).prop_map(|(a, group, b)| Op::Flood(a, group, b)),
     ];
-    // Mostly within a round trip of each other, now and then after a while.
+    // Most operations are within one round trip of each other, and a few follow a longer pause.
     let pause = prop_oneof![4 => 0..30u64, 2 => 0..400u64, 1 => 0..7_000u64];
     prop::collection::vec((pause, op), 1..60)
 }
 
-/// Two nodes that change their minds about each other's tickets, mostly within a handshake. Among all the other operations
-/// that is rare.
+/// Generates operations in which two nodes accept and reject each other's tickets, mostly during a
+/// handshake. The general strategy rarely produces such sequences.
 fn ticket_ops() -> impl Strategy<Value = Vec<(u64, Op)>> {
     let node = 0..2usize;
     let op = prop_oneof![
@@ -61,7 +61,7 @@ fn ticket_ops() -> impl Strategy<Value = Vec<(u64, Op)>> {
     prop::collection::vec((pause, op), 1..16)
 }
 
-/// Node 4 has another key in group 3 than all others.
+/// Returns the key of `node` in `group`. Node 4 has a wrong key in group 3.
 fn key_of(node: usize, group: u8) -> u8 {
     if (node, group) == (4, 3) { 99 } else { group }
 }
@@ -112,7 +112,8 @@ fn apply(world: &mut World, op: &Op) {
     }
 }
 
-/// After `ops` the network heals. Then two nodes are bonded at both ends where they should be, and at neither end elsewhere.
+/// Applies `ops` and heals the network. Then checks that each expected bond exists at both ends,
+/// and every other bond at neither end.
 fn check(seed: u64, size: usize, ops: &[(u64, Op)]) -> Result<(), TestCaseError> {
     let mut world = World::with_groups(seed, size, &[1]);
     for (pause, op) in ops {
@@ -125,7 +126,8 @@ fn check(seed: u64, size: usize, ops: &[(u64, Op)]) -> Result<(), TestCaseError>
             world.set_stalled(a, b, false);
         }
     }
-    // Pauses of 8 s at most, silence of 5 s, a redial of 5 s, an offer again after 30 s.
+    // Allow for a pause of 8 s, a link timeout of 5 s, a redial backoff of 5 s and an offer backoff
+    // of 30 s.
     world.run(SECOND * 50);
     for group in 1..5u8 {
         for a in 0..size {

@@ -1,4 +1,4 @@
-//! A group that asks for tickets.
+//! Tests of groups that require tickets.
 
 use smalti_base::id::Incarnation;
 use smalti_base::time::Duration;
@@ -23,19 +23,20 @@ fn members_bond_once_both_take_the_other_s_ticket() {
         events.iter().any(is_expected)
     };
     assert!(refused(&world, 1, BondRefusal::TicketRejected));
-    // With a new ticket it is let in soon, however long it has been turned away.
+    // A new ticket admits the peer quickly, even after a long period of rejections.
     world.run(SECOND * 200);
     world.admit(0, 1, true);
     world.run(SECOND * 6);
     assert!(world.are_bonded(BY_TICKET, 0, 1));
-    // What expires ends the bond at both ends.
+    // An expired ticket ends the bond at both ends.
     world.admit(1, 0, false);
     world.run(SECOND / 4);
     assert!(!world.is_bonded(0, BY_TICKET, 1) && !world.is_bonded(1, BY_TICKET, 0));
     assert!(refused(&world, 1, BondRefusal::NoTicket));
 }
 
-/// Two nodes with a link, of which node 1 is in the group that asks for tickets. An offer times out after half a second.
+/// Returns two linked nodes, of which node 1 is in the group that requires tickets. An offer times
+/// out after 500 ms.
 fn linked() -> World {
     let mut world = World::new(1, 2);
     world.config.handshake_timeout = SECOND / 2;
@@ -48,7 +49,8 @@ fn linked() -> World {
     world
 }
 
-/// Node 0 offers a bond, and stops taking the ticket of node 1 at each moment of the next second and a half.
+/// Lets node 0 offer a bond and then reject the ticket of node 1, after each delay up to 1.5 s.
+/// Asserts that no bond remains.
 fn assert_that_an_offer_ends_with_the_ticket(peer_pauses_for: Duration) {
     for millis in (0..1_500).step_by(10) {
         let mut world = linked();
@@ -85,7 +87,7 @@ fn a_node_that_leaves_while_it_holds_an_offer_bonds_at_once_when_it_is_back() {
     }
 }
 
-/// A peer that knows the group's key, and has no ticket.
+/// Asserts that a peer which knows the group key is admitted only with a valid ticket.
 fn is_let_in_by_its_ticket_alone(config: Config) {
     let offer = |config: Config| {
         let mut peer = Case::of(PEER, config);
@@ -114,7 +116,7 @@ fn is_let_in_by_its_ticket_alone(config: Config) {
     });
     case.open(1, PEER, 1, EXPORTER);
     case.say(&offer);
-    assert_eq!(case.said(), [], "it is not known yet");
+    assert_eq!(case.said(), [], "the ticket has not been validated yet");
     let admitted = |is_admitted| Input::Admitted {
         group: group(1),
         peer: PEER,
@@ -125,7 +127,7 @@ fn is_let_in_by_its_ticket_alone(config: Config) {
     case.say(&offer);
     assert_eq!(case.said(), [refuse(1, CloseCode::GROUP_TICKET_REJECTED)]);
     assert_eq!(case.driver.machine.topology(group(1)).count(), 0);
-    // Now what it has offered is held until it is known, and then taken up.
+    // The offer is held during the validation, and accepted afterwards.
     case.input(admitted(None));
     case.say(&offer);
     assert_eq!(case.said(), []);

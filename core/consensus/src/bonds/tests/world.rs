@@ -1,5 +1,5 @@
-//! A small network of bonds: reliable ordered links with latency, cuts, stalls, crashes. It watches every frame and
-//! every event, and panics where a promise is broken.
+//! A simulated network of reliable, ordered links with latency, partitions, stalls and crashes. The
+//! network checks every frame and event, and panics if a guarantee is violated.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,33 +16,33 @@ use crate::keys::{GroupKey, WriteAccess};
 use crate::testing::BondsNode;
 
 pub(super) const SECOND: Duration = Duration::from_secs(1);
-/// The group that asks for tickets.
+/// The group that requires tickets.
 pub(super) const BY_TICKET: u8 = 4;
 
 pub(super) struct Node {
     pub(super) machine: BondsNode,
-    /// Tells runs of a node apart.
+    /// Distinguishes the runs of a node.
     run: u32,
     incarnation: Incarnation,
-    /// The groups that it is in, with the key it has.
+    /// The node's groups, each with the number of the node's key.
     pub(super) groups: BTreeMap<GroupId, u8>,
     pub(super) events: Vec<Event>,
     pub(super) received: Vec<(GroupId, usize, Bytes)>,
-    /// Until when nothing happens on it.
+    /// The time until which the node is paused.
     paused_until: Instant,
     timer: Instant,
 }
 
-/// A link, and what was seen on it. Of the two places of arrays the first is the dialer's.
+/// A simulated link. In each array, index 0 is the dialer and index 1 is the acceptor.
 struct Wire {
     ends: [usize; 2],
     runs: [u32; 2],
     incarnations: [Incarnation; 2],
-    /// Whether the end has not closed it, nor was told that it is closed.
+    /// Whether each end still considers the link open.
     open: [bool; 2],
-    /// When the last frame sent by the end arrives.
+    /// The arrival time of the last frame that each end has sent.
     arrives: [Instant; 2],
-    /// Frames that the end's transport does not take while the pair is stalled.
+    /// The frames that each end's transport does not accept while the pair is stalled.
     held: [Vec<Bytes>; 2],
 }
 
@@ -50,18 +50,18 @@ pub(super) struct World {
     pub(super) now: Instant,
     pub(super) ids: Vec<PeerId>,
     pub(super) nodes: Vec<Option<Node>>,
-    /// Of the nodes that are started from now on.
+    /// The configuration of the nodes that are started from now on.
     pub(super) config: Config,
-    /// Ordered by time, then by the order of scheduling.
+    /// The pending events, ordered by time and then by the order of scheduling.
     queue: BTreeMap<(Instant, u64), Happening>,
     next: u64,
     pub(super) rng: ChaCha8Rng,
     wires: BTreeMap<u64, Wire>,
-    /// Pairs that cannot dial each other.
+    /// The pairs of nodes that cannot dial each other.
     cut: BTreeSet<(usize, usize)>,
-    /// Pairs whose links carry nothing, and do not break either.
+    /// The pairs of nodes whose links stay open but deliver nothing.
     stalled: BTreeSet<(usize, usize)>,
-    /// Nodes, each with one whose tickets it does not take.
+    /// The pairs in which the first node rejects the tickets of the second.
     rejected: BTreeSet<(usize, usize)>,
     runs: u32,
     pub(super) frames: u64,
@@ -75,7 +75,7 @@ pub(super) struct World {
 enum Happening {
     Timer(usize, u32),
     Dial(usize, u32, usize),
-    /// The dialer learns of its link.
+    /// The dialer learns that its link is open.
     Opened {
         wire: u64,
     },
@@ -99,7 +99,7 @@ enum Happening {
         peer: usize,
         groups: BTreeSet<GroupId>,
     },
-    /// The node has seen the peer's tickets.
+    /// The node has validated the peer's tickets.
     Judged {
         at: usize,
         run: u32,
@@ -145,7 +145,7 @@ impl World {
         }
     }
 
-    /// A world whose nodes all run and are in `groups`, with equal keys.
+    /// Creates a network whose nodes are all running and in `groups`, with equal keys.
     pub(super) fn with_groups(seed: u64, size: usize, groups: &[u8]) -> Self {
         let mut world = Self::new(seed, size);
         for index in 0..size {
@@ -181,7 +181,7 @@ impl World {
         }
     }
 
-    /// Ends the node without a word. Peers see their links break, unless they are stalled.
+    /// Crashes the node. Its peers see their links break, unless the links are stalled.
     pub(super) fn crash(&mut self, index: usize) {
         self.nodes[index] = None;
         self.break_wires(|ends| ends.contains(&index));
@@ -202,7 +202,7 @@ impl World {
         }
     }
 
-    /// Joins with the right key, and this proof or none that it may write.
+    /// Joins a group with the correct key and the given write access.
     pub(super) fn join_as(&mut self, index: usize, number: u8, access: WriteAccess) {
         let (group, key) = (group(number), key(number));
         let node = self.nodes[index].as_mut().unwrap();
@@ -226,7 +226,8 @@ impl World {
         }
     }
 
-    /// The node has left the group, and answers for what it was. It is in no catalog.
+    /// Lets a node that has left the group answer as a departed member. No catalog lists the node
+    /// in the group.
     pub(super) fn answer_for(&mut self, index: usize, number: u8) {
         let (group, key) = (group(number), key(number));
         let node = self.nodes[index].as_mut().unwrap();
@@ -235,7 +236,7 @@ impl World {
         self.input(index, Input::Former { group, key, access });
     }
 
-    /// Lets the catalogs of all others hear what the node is in now.
+    /// Announces the node's current groups to the catalogs of all other nodes.
     pub(super) fn announce(&mut self, index: usize) {
         let node = self.nodes[index].as_ref().unwrap();
         let groups: BTreeSet<_> = node.groups.keys().copied().collect();
@@ -254,7 +255,7 @@ impl World {
             peer,
             groups,
         };
-        // News keep their order: the delay is the same for all.
+        // All announcements have the same delay, so they stay in order.
         self.schedule(self.now + self.latency * 3, named);
     }
 
@@ -272,7 +273,7 @@ impl World {
         self.break_wires(|ends| ends.contains(&a) && ends.contains(&b));
     }
 
-    /// Lets the links of the pair carry nothing, or go on where they stopped.
+    /// Stalls or resumes the links between two nodes.
     pub(super) fn set_stalled(&mut self, a: usize, b: usize, is_stalled: bool) {
         if is_stalled {
             self.stalled.insert(pair(a, b));
@@ -295,12 +296,13 @@ impl World {
 
     pub(super) fn pause(&mut self, index: usize, time: Duration) {
         let until = self.now + time;
-        // A pause within another one does not end that: what waits would be overtaken by what comes next.
+        // A nested pause must not shorten the current one, or later events would overtake the
+        // deferred ones.
         let node = self.nodes[index].as_mut().unwrap();
         node.paused_until = node.paused_until.max(until);
     }
 
-    /// From now on the node takes the tickets of the other, or no longer.
+    /// Sets whether node `index` accepts the tickets of node `other`.
     pub(super) fn admit(&mut self, index: usize, other: usize, is_admitted: bool) {
         if is_admitted {
             self.rejected.remove(&(index, other));
@@ -315,7 +317,7 @@ impl World {
         self.input(index, admitted);
     }
 
-    /// The node forgets what it knew of the other's tickets, and looks at them anew.
+    /// Makes node `index` validate the tickets of node `other` again.
     pub(super) fn judge_anew(&mut self, index: usize, other: usize) {
         let admitted = Input::Admitted {
             group: group(BY_TICKET),
@@ -355,7 +357,7 @@ impl World {
         }
     }
 
-    /// Says something that tells itself apart from all else. False where there was no bond.
+    /// Sends a unique message. Returns `false` if there was no bond.
     pub(super) fn send(&mut self, from: usize, number: u8, to: usize, can_wait: bool) -> bool {
         self.next_payload += 1;
         let mut payload = self.next_payload.to_le_bytes().to_vec();
@@ -424,7 +426,8 @@ impl World {
         if let Some(node) = &self.nodes[index]
             && node.paused_until > self.now
         {
-            // In its old place, so that nothing overtakes it that comes while the pause is made longer.
+            // Retain the event's order, so that no later event overtakes it if the pause is
+            // extended.
             self.queue.insert((node.paused_until, order), happening);
             return;
         }
@@ -497,7 +500,7 @@ impl World {
         }
     }
 
-    /// Whether the end is still the one that has opened the link, and has not closed it.
+    /// Returns whether the end still has the link open, and has not restarted since opening it.
     fn is_live(&self, wire: u64, end: usize) -> bool {
         let wire = &self.wires[&wire];
         let node = self.nodes[wire.ends[end]].as_ref();
@@ -526,7 +529,8 @@ impl World {
             held: Default::default(),
         };
         self.wires.insert(number, wire);
-        // Later than the acceptor, so that the ends see crossing links in different orders.
+        // The dialer learns of the link after the acceptor, so that the two ends see simultaneous
+        // dials in different orders.
         let opened = Happening::Opened { wire: number };
         self.schedule(self.now + self.latency, opened);
         self.open(number, 1);
@@ -615,7 +619,8 @@ impl World {
                 let wire = self.wires.get_mut(&link.0).unwrap();
                 wire.open[end] = false;
                 let [a, b] = wire.ends;
-                // What was sent before is not overtaken. On a stalled link nobody learns of it.
+                // The close does not overtake earlier frames, and is not delivered on a stalled
+                // link.
                 let at = (self.now + self.latency).max(wire.arrives[end]);
                 if !self.stalled.contains(&pair(a, b)) {
                     let (wire, end, code) = (link.0, 1 - end, Some(code));
@@ -632,7 +637,7 @@ impl World {
                 let node = self.nodes[index].as_mut().unwrap();
                 let number = u64::from_le_bytes(payload[..8].try_into().unwrap());
                 let last = self.arrived.insert((index, from, group), number);
-                assert!(last < Some(number), "a message came twice, or too late");
+                assert!(last < Some(number), "a message was duplicated or reordered");
                 node.received.push((group, from, payload));
             }
             Output::Event(event) => self.event(index, event),
@@ -646,7 +651,7 @@ impl World {
             && let Some(theirs) = peer.groups.get(group)
         {
             let ours = &self.node(index).groups[group];
-            assert_eq!(ours, theirs, "bonded with another key");
+            assert_eq!(ours, theirs, "nodes with different keys have bonded");
         }
         self.nodes[index].as_mut().unwrap().events.push(event);
     }

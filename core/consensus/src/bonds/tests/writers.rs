@@ -1,4 +1,4 @@
-//! Proofs that a peer may write: one machine against a peer made by hand.
+//! Tests of write proofs, with one state machine against a scripted peer.
 
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
@@ -37,7 +37,7 @@ fn reader() -> WriteAccess {
     WriteAccess::Reader(write_key().verifier())
 }
 
-/// A machine in group 1, with a link that the peer has opened.
+/// A state machine in group 1, with a link that the peer has opened.
 struct Case {
     driver: Driver<BondsNode>,
     access: WriteAccess,
@@ -90,17 +90,17 @@ impl Case {
     }
 }
 
-/// What comes of what the peer says.
+/// The state machine's reaction to a frame from the peer.
 #[derive(Debug, Default)]
 struct Told {
     said: Vec<Item>,
-    /// There is a bond now, with a peer that may write or not.
+    /// Whether the peer may write, if a bond was established.
     bonded: Option<bool>,
     refused: Option<BondRefusal>,
     closed: Option<CloseCode>,
 }
 
-/// An offer of the peer.
+/// Returns an offer from the peer with the given write proof.
 fn offer(write: Option<Signature>) -> Item {
     Item::Offer {
         group: group(1),
@@ -118,7 +118,7 @@ fn good() -> Option<Signature> {
     proof(&writer(), Side::Dialer, 1, &ENDS)
 }
 
-/// Another signature of somebody who does not know the key.
+/// Returns a write proof that was signed with another key.
 fn wrong() -> Option<Signature> {
     let other = WriteAccess::Writer(WriteKey::from_bytes([2; 32]));
     proof(&other, Side::Dialer, 1, &ENDS)
@@ -132,7 +132,7 @@ fn a_bond_tells_whether_the_peer_may_write() {
             assert_eq!(told.bonded, Some(may_write), "{access:?}");
         }
     }
-    // Where nobody asks for a proof there is none to be given.
+    // A group without a write key requires no write proof and accepts none.
     let told = Case::new(WriteAccess::Open).say(&[offer(None)]);
     assert_eq!(told.bonded, Some(true));
     let told = Case::new(WriteAccess::Open).say(&[offer(good())]);
@@ -147,13 +147,13 @@ fn a_node_proves_that_it_may_write_on_its_own_side_of_the_link() {
             Item::Offer { write, .. } => Some(write),
             _ => None,
         });
-        offers.expect("it answers")
+        offers.expect("the node replies with an offer")
     };
     let proved = own(writer());
     assert!(proved.is_some());
     let guard = WriteGuard::new(&reader());
     assert!(guard.verify(Side::Acceptor, group(1), &ENDS, proved.as_ref()));
-    // Said back to it, it is worth nothing.
+    // A reflected proof is invalid.
     let told = Case::new(writer()).say(&[offer(proved)]);
     assert_eq!(told.refused, Some(BondRefusal::WriteNotProved));
     assert_eq!(own(reader()), None);
@@ -183,7 +183,7 @@ fn wrong_proofs_are_refused_and_then_end_the_link() {
             assert_eq!(case.say(&[offer(write)]).closed, Some(NOT_PROVED));
         }
     }
-    // Nor does another kind of mistake in between help, nor one that was made before.
+    // Two invalid proofs of different kinds also close the link, in either order.
     let wrong_key = Item::Offer {
         group: group(1),
         proof: [0; 32],
@@ -210,16 +210,16 @@ fn a_bond_stays_what_it_was_made_as() {
     for (first, second) in [(None, good()), (good(), None), (good(), wrong())] {
         let mut case = Case::new(reader());
         case.say(&[offer(first)]);
-        assert_eq!(case.say(&[offer(first)]).closed, None, "said again");
+        assert_eq!(case.say(&[offer(first)]).closed, None, "a repeated offer is accepted");
         assert_eq!(case.say(&[offer(second)]).closed, Some(NOT_PROVED));
     }
-    // A peer that departs may come back as another.
+    // A peer that departs may return with another write access.
     let mut case = Case::new(reader());
     for (write, may_write) in [(None, false), (good(), true), (None, false)] {
         let told = case.say(&[offer(write), Item::Depart(group(1))]);
         assert_eq!((told.bonded, told.closed), (Some(may_write), None));
     }
-    // So may this node, whose own proof is made anew.
+    // This node may also rejoin with another write access, and then creates a new proof.
     case.say(&[offer(None)]);
     for (access, proves) in [(writer(), true), (reader(), false), (writer(), true)] {
         case.driver.input(Input::Left(group(1)));
@@ -237,7 +237,7 @@ fn a_bond_stays_what_it_was_made_as() {
 fn signatures_cannot_be_had_checked_without_end() {
     let depart = || Item::Depart(group(1));
     let right = vec![offer(good()), depart()];
-    // Between two that are wrong there must be one that is not.
+    // Two consecutive invalid proofs would close the link, so insert a valid offer.
     let wrong = vec![offer(wrong()), offer(None), depart()];
     for again in [right, wrong] {
         let mut case = Case::new(reader());

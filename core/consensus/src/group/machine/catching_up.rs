@@ -1,4 +1,4 @@
-//! Catching up: what is fetched from other members, and from whom.
+//! Drives catch-up, in which a lagging member fetches entries or a snapshot from its peers.
 
 use smalti_base::mutant;
 use smalti_base::time::Instant;
@@ -8,7 +8,8 @@ use crate::raft::{CatchUp, Gained, Gap};
 use crate::{Index, Member, Position, StateMachine};
 
 impl<S: StateMachine> GroupMachine<S> {
-    /// The leader's append was taken, or found to lie beyond a gap.
+    /// Updates the catch-up after an append from the leader. `is_gap` specifies whether entries are
+    /// missing before the append.
     pub(crate) fn appended(
         &mut self,
         now: Instant,
@@ -38,7 +39,7 @@ impl<S: StateMachine> GroupMachine<S> {
         let sources = self.sources();
         match &mut self.catch_up {
             Some(catch_up) if catch_up.has_sources() && !catch_up.is_complete() => {
-                // It may have begun under another leader.
+                // The catch-up may have started under another leader.
                 catch_up.sources_changed(now, &sources, leader.peer);
                 catch_up.leader_at(now, commit, first_retained);
             }
@@ -62,10 +63,12 @@ impl<S: StateMachine> GroupMachine<S> {
         }
     }
 
-    /// The members to fetch from: what those say that may only read could be anything.
+    /// Returns the members to fetch from, each with its commit index. Read-only members are
+    /// excluded, because their data cannot be trusted.
     fn sources(&self) -> Vec<(Member, Index)> {
         let group = &self.group;
-        // One that has not heard yet who this member is would not answer. Our hello waits for the disk, and a request would overtake it.
+        // A peer ignores requests until it has received this member's hello. The hello waits for
+        // the disk, so a request could overtake it.
         let knows_us = |member: &Member| {
             let contact = group.contacts.get(&member.peer);
             contact.is_some_and(|it| it.pong > 0) || group.raft.leader() == Some(*member)
@@ -87,9 +90,9 @@ impl<S: StateMachine> GroupMachine<S> {
         }
     }
 
-    /// Takes what the catch-up has got.
+    /// Stores the entries and snapshots that the catch-up has fetched, and sends its next requests.
     pub(crate) fn go_on_catching_up(&mut self, now: Instant) {
-        // What a disk that hangs has not taken is not to fill the memory.
+        // Apply backpressure, so that a stalled disk does not cause entries to fill the memory.
         let is_disk_behind = self.group.raft.last().index.0 - self.group.ctx.disk.durable_last().0
             >= UNCOMMITTED_MAX;
         while let Some(gained) = self

@@ -1,7 +1,8 @@
-//! Going over to another generation, with its state in hand.
+//! Switches a member to another generation.
 //!
-//! A member leaves its generation only once it has the state of the other one: until then its own may be the best that is
-//! left, and nobody depends on the other one to live on.
+//! A member leaves its generation only after it has downloaded a snapshot of the other one. Until
+//! then, its own state may be the best surviving copy. With the snapshot, the member does not
+//! depend on the survival of the other generation's members.
 
 use std::sync::Arc;
 
@@ -19,7 +20,7 @@ use crate::{
     Recovery, Seal, Snapshot, StateMachine, StopReason, Verdict, Version,
 };
 
-/// The state of another generation, on its way.
+/// A pending generation switch, which is downloading the target's snapshot.
 pub(crate) struct Following {
     destination: Destination,
     catch_up: CatchUp,
@@ -36,7 +37,7 @@ impl Following {
 }
 
 impl<S: StateMachine> GroupMachine<S> {
-    /// Whether a message belongs to the state that is fetched from another generation.
+    /// Returns whether a message comes from the source of the pending generation switch.
     pub(crate) fn follows(&self, envelope: &Envelope, from: Member) -> bool {
         self.following.as_ref().is_some_and(|following| {
             let Destination {
@@ -46,7 +47,7 @@ impl<S: StateMachine> GroupMachine<S> {
         })
     }
 
-    /// A part of that state has come, or the news that there is none for us.
+    /// Handles a part of the target's snapshot, or the response that no suitable snapshot exists.
     pub(crate) fn destination_message(&mut self, now: Instant, from: Member, message: Message) {
         let Some(following) = &mut self.following else {
             return;
@@ -78,7 +79,8 @@ impl<S: StateMachine> GroupMachine<S> {
         self.group.merging.refused(next);
     }
 
-    /// Fetches the state of the generation that this member is to go over to, and goes over with it.
+    /// Selects a target generation, downloads its snapshot, and switches once the download is
+    /// complete.
     pub(crate) fn go_on_following(&mut self, now: Instant) {
         let group = &self.group;
         let is_wanted = |following: &Following| {
@@ -124,7 +126,8 @@ impl<S: StateMachine> GroupMachine<S> {
             target: Index(1),
             is_canonical: self.replica.state().is_canonical(),
         };
-        // The state is wanted as a whole: none of its entries is asked for.
+        // Pretend that the source has compacted its log, so that the catch-up requests a snapshot
+        // and no entries.
         let first_retained = Index(2);
         let sources = [(source, gap.target)];
         let config = &self.group.config;
@@ -135,7 +138,7 @@ impl<S: StateMachine> GroupMachine<S> {
         }
     }
 
-    /// Leaves the present generation, with the state of another one in hand.
+    /// Leaves the current generation for the generation of the downloaded `snapshot`.
     fn go_over(&mut self, now: Instant, destination: &Destination, snapshot: Snapshot) {
         let Some(parent) = self.group.raft.generation() else {
             return;
@@ -148,7 +151,8 @@ impl<S: StateMachine> GroupMachine<S> {
         match destination.why {
             Why::Continued => match origin.ancestor(&parent) {
                 Some(ancestor) => self.follow_recovery(now, parent, &ancestor, &snapshot),
-                // It is not what its source has said it is.
+                // The snapshot does not descend from this generation, although its source claimed
+                // so.
                 None => self.following = None,
             },
             // A source that lags may lack the writes or the rank to which this generation has
@@ -164,7 +168,7 @@ impl<S: StateMachine> GroupMachine<S> {
         }
     }
 
-    /// Goes on in a generation that continues the present one.
+    /// Switches to a generation that was recovered from the current one.
     fn follow_recovery(
         &mut self,
         now: Instant,
@@ -173,8 +177,10 @@ impl<S: StateMachine> GroupMachine<S> {
         snapshot: &Arc<Snapshot>,
     ) {
         let applied = self.replica.applied().index;
-        // All that this member knows to be committed is in what was created by its word. But that may have been on another
-        // attempt, which came to nothing: members that have created a generation since, by proof or without, need not know of it.
+        // A generation that was created under this member's promise contains every entry that the
+        // member knows to be committed. However, the promise may belong to another attempt that
+        // failed. A generation that was created later, with or without proof, may lack those
+        // entries.
         let word = self.group.recovering.word();
         let is_ours = word == ancestor.word || mutant!(self.group.config, WordOfOthers);
         let is_included = applied == Index::ZERO || (word.is_some() && is_ours);
@@ -189,7 +195,7 @@ impl<S: StateMachine> GroupMachine<S> {
         self.group.note_voting();
     }
 
-    /// Discards the present generation for another one.
+    /// Discards the current generation and joins the generation of `snapshot`.
     fn discard(
         &mut self,
         now: Instant,
@@ -224,8 +230,8 @@ impl<S: StateMachine> GroupMachine<S> {
         self.group.note_voting();
     }
 
-    /// Becomes a learner of the generation of `snapshot`, in another incarnation and with nothing but that. `None` where the
-    /// state machine cannot read it: the member has stopped then.
+    /// Joins the generation of `snapshot` as a learner in a new incarnation, which stores only the
+    /// snapshot. Stops the member and returns `None` if the backup or the restore fails.
     fn enter_with(&mut self, now: Instant, snapshot: &Arc<Snapshot>) -> Option<Owner> {
         if let Err(reason) = self.back_up_log() {
             self.group.stop(reason);
@@ -247,7 +253,7 @@ impl<S: StateMachine> GroupMachine<S> {
         Some(owner)
     }
 
-    /// Begins another incarnation in the generation of `snapshot`.
+    /// Starts a new incarnation in the generation of `snapshot`.
     pub(crate) fn enter(
         &mut self,
         now: Instant,
@@ -260,12 +266,12 @@ impl<S: StateMachine> GroupMachine<S> {
         self.forget_transfers();
         self.shelf.put(now, Arc::clone(snapshot));
         self.saving.installed(snapshot, true, &mut self.group.ctx);
-        // In the write that drops the log.
+        // The hard state is persisted in the same write that discards the log.
         self.group.raft.persist_hard_state(&mut self.group.ctx);
         self.group.creating = Creating::new(self.group.ctx.disk.latest());
     }
 
-    /// Tells that the group goes on in a generation that continues `parent`.
+    /// Reports that the group continues in a generation that was recovered from `parent`.
     pub(crate) fn tell_recovered(
         &mut self,
         parent: Generation,

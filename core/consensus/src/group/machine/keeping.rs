@@ -1,4 +1,7 @@
-//! What members keep that may only read: certified by the leader, and given back to a writer that begins anew.
+//! The certified state of read-only members.
+//!
+//! The leader certifies the state that readers store. After all writers have failed, a reader
+//! returns that state to a new writer.
 
 use std::sync::Arc;
 
@@ -13,12 +16,15 @@ use crate::{
     StopReason,
 };
 
-/// Nothing is added to a message that has so many bytes.
+/// The size in bytes at which no further chunk is added to a message.
 const MESSAGE_BYTES: usize = 256 << 10;
 
 impl<S: StateMachine> GroupMachine<S> {
-    /// Tells the members that may only read what the log has come to, where this one leads and knows the write key. Before
-    /// they hear that it is committed: so they have the certificate once they know.
+    /// Sends a certificate for the commit index to the read-only members, if this member leads and
+    /// has the write key.
+    ///
+    /// The certificate is sent before the append that announces the commit index. A reader
+    /// therefore has the certificate by the time it learns of the commit.
     pub(crate) fn certify(&mut self, now: Instant) {
         let group = &self.group;
         let (Some(key), Some(_)) = (&group.write_key, group.raft.leading()) else {
@@ -50,8 +56,8 @@ impl<S: StateMachine> GroupMachine<S> {
         }
     }
 
-    /// Something of what readers keep is said, asked or given. What may only be said by members that may write has come from
-    /// one of them.
+    /// Handles a message about certified state. The caller has already rejected writer-only
+    /// messages from readers.
     pub(crate) fn on_kept(&mut self, now: Instant, from: Member, is_ours: bool, kept: Kept) {
         let answer = match kept {
             Kept::Certificate(certificate) => {
@@ -86,7 +92,7 @@ impl<S: StateMachine> GroupMachine<S> {
         self.group.send(from.peer, Message::Kept(Box::new(answer)));
     }
 
-    /// The latest state that this member can prove.
+    /// Returns an offer of the latest state for which this member has a certificate.
     fn offer(&mut self) -> Option<Offer> {
         let generation = self.group.raft.generation();
         if !self.group.certificates.are_of(generation) {
@@ -120,7 +126,7 @@ impl<S: StateMachine> GroupMachine<S> {
         })
     }
 
-    /// Creates the group with what was regained.
+    /// Creates a generation from the state that was restored from a reader.
     pub(crate) fn begin_with(&mut self, now: Instant, genesis: &Genesis, regained: Regained) {
         if let Some(snapshot) = regained.snapshot
             && let Err(error) = self.replica.install(&Arc::new(snapshot))
@@ -139,7 +145,8 @@ impl<S: StateMachine> GroupMachine<S> {
         let ancestor = Ancestor {
             generation: regained.generation,
             at: regained.at,
-            // No voter has promised anything: one that lives unseen may go on with the generation before.
+            // No voter has made a promise, so an unreachable voter may still continue the previous
+            // generation.
             word: None,
         };
         self.continue_alone(
@@ -153,7 +160,7 @@ impl<S: StateMachine> GroupMachine<S> {
     }
 }
 
-/// The first of them, and others as long as there is room.
+/// Returns the first chunk, and further chunks until the message is full.
 fn as_many_as_fit(chunks: impl Iterator<Item = Bytes>) -> Vec<Bytes> {
     let mut bytes = 0;
     let fit = chunks.take_while(|chunk| {

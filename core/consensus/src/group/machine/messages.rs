@@ -1,4 +1,4 @@
-//! The way of a message: to the rules about generations, or to those of the generation that it names.
+//! Routes each message to the handlers for generation changes or to Raft.
 
 use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
@@ -37,7 +37,8 @@ impl<S: StateMachine> GroupMachine<S> {
         let Some((id, mut envelope)) = group.arrived(now, by, envelope) else {
             return;
         };
-        // Terms are counted up from one: no honest member comes so far, and there is none after the last.
+        // Terms count up from one, so no correct member reaches the limit. A term near the maximum
+        // could overflow.
         let is_absurd = envelope.message.term() > Some(TERM_MAX);
         let Some(peer) = group.ctx.peers.get(&id).filter(|_| !is_absurd) else {
             return;
@@ -77,10 +78,10 @@ impl<S: StateMachine> GroupMachine<S> {
             self.destination_message(now, from, envelope.message);
             return;
         }
-        // Each generation has a log of its own: what is said of one means nothing in another.
+        // Each generation has its own log, so messages from another generation do not apply.
         let ours = self.group.raft.generation();
         let is_ours = ours.is_some() && envelope.generation == ours;
-        // But a member that goes over from another one has the state of this one first.
+        // The exception is a member that fetches this generation's snapshot before switching to it.
         let fetches_state = matches!(envelope.message, Message::FetchChunk { .. });
         let is_ignored = ours.is_some() && mutant!(self.group.config, GenerationIgnored);
         if is_ours || fetches_state || is_ignored {
@@ -89,7 +90,8 @@ impl<S: StateMachine> GroupMachine<S> {
         }
     }
 
-    /// A message about generations: to which one the nodes of the group belong. Gives back any other.
+    /// Handles a message about merging, recovering or restoring generations. Returns any other
+    /// message unchanged.
     fn group_message(
         &mut self,
         now: Instant,
@@ -112,13 +114,14 @@ impl<S: StateMachine> GroupMachine<S> {
         None
     }
 
-    /// A message of a member of our generation, in its present incarnation.
+    /// Handles a message from the current incarnation of a member of this generation.
     fn member_message(&mut self, now: Instant, from: Member, message: Message) {
         let is_pre = matches!(message, Message::PreVote(_));
         let group = &mut self.group;
         let (raft, ctx) = (&mut group.raft, &mut group.ctx);
         match message {
-            // A vote, or an acknowledgement, would let a generation go on that the member has given its word to leave.
+            // A vote or an acknowledgement could keep a generation alive that this member has
+            // promised to leave.
             Message::PreVote(request) | Message::RequestVote(request) => {
                 let may_vote = !group.is_held_to_word(&from);
                 if group.raft.follows_a_sleeper() && group.raft.hears_leader(now) {
@@ -235,13 +238,14 @@ impl<S: StateMachine> GroupMachine<S> {
         }
     }
 
-    /// A message about merging with the generation of `from`.
+    /// Handles a message about merging with the generation of `from`.
     fn on_merge(&mut self, now: Instant, from: Member, merge: Merge) {
         match merge {
             Merge::Ask { round } => {
-                // The answer is a strong read: it shows that a majority lives here, which could take the other one in.
+                // The response requires a strong read, which proves that this generation has a live
+                // quorum and can accept the other generation's members.
                 let patience = self.group.config.query_timeout;
-                // Where too many wait already it is asked again.
+                // If too many reads are pending, the other leader retries.
                 let _ = self.asking.ask(now, Asker::Other(from, round), patience);
                 self.group.await_answer(now);
             }
@@ -254,14 +258,14 @@ impl<S: StateMachine> GroupMachine<S> {
         }
     }
 
-    /// A member of another generation, which has ended, asks for the state of this one.
+    /// Handles a snapshot request from a member that is switching to this generation.
     fn give_state(&mut self, now: Instant, from: Member, above: Option<&Summary>) {
         let snapshot = match above {
             None => self.replica.latest_snapshot(),
             Some(_) if mutant!(self.group.config, LeavesWithLosingState) => {
                 self.replica.latest_snapshot()
             }
-            // One that has ended as well takes nobody in.
+            // A generation that is not open accepts no members.
             Some(above) if self.group.standing.is_open() => self.replica.snapshot_above(above),
             Some(_) => None,
         };
@@ -278,7 +282,7 @@ impl<S: StateMachine> GroupMachine<S> {
         self.group.send(from.peer, answer);
     }
 
-    /// Commands for the leader have come.
+    /// Appends the commands that a member has forwarded to the leader.
     fn forwarded(&mut self, from: Member, batches: Vec<Batch>) {
         if !self.group.takes_commands() {
             self.refuse(from);

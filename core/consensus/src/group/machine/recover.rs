@@ -1,4 +1,4 @@
-//! Recovering from a lost majority: the member with the best log forms a generation that continues the present one.
+//! Creates a recovered generation on the member with the best log after quorum loss.
 
 use smalti_base::time::Instant;
 
@@ -7,7 +7,7 @@ use crate::group::state::Decision;
 use crate::{Ancestor, Genesis, Index, Owner, Position, StateMachine, StopReason, Term};
 
 impl<S: StateMachine> GroupMachine<S> {
-    /// Does what is due of recovering, at the end of what was handled in this turn.
+    /// Performs the pending recovery steps, after all inputs of the turn have been handled.
     pub(crate) fn go_on_recovering(&mut self, now: Instant) {
         if let Some(decision) = self.group.recovering.take_decision() {
             self.recover(now, decision);
@@ -16,14 +16,14 @@ impl<S: StateMachine> GroupMachine<S> {
             self.begin_with(now, &genesis, regained);
         }
         if self.group.recovering.has_promised() {
-            // What others have is no news any more.
+            // After its promise, the member must not accept further entries of this generation.
             self.catch_up = None;
         }
         self.go_on_following(now);
     }
 
-    /// Creates the generation that goes on from what this member has: all of its log, whether or not it was known to be
-    /// committed. What of it was acknowledged is not known.
+    /// Creates a generation that continues from this member's entire log. Entries above the commit
+    /// index are included, because they may have been acknowledged.
     fn recover(&mut self, now: Instant, decision: Decision) {
         let Some(parent) = self.group.raft.generation() else {
             return;
@@ -63,9 +63,11 @@ impl<S: StateMachine> GroupMachine<S> {
         Ok(())
     }
 
-    /// Begins the generation of `genesis` and leads it, with the state that `ancestor` came to, in
-    /// which `term` was the last. `known`: how far this member knew the generation before to be
-    /// committed.
+    /// Starts the generation of `genesis` from the final state of `ancestor`, and becomes its
+    /// leader.
+    ///
+    /// `term` is the last term of the ancestor. `known` is the highest index that this member knew
+    /// to be committed in the ancestor.
     pub(crate) fn continue_alone(
         &mut self,
         now: Instant,
@@ -81,7 +83,8 @@ impl<S: StateMachine> GroupMachine<S> {
         self.client.begin_anew(owner);
         self.complete_calls();
         self.asking.generation_left();
-        // Above all that was seen of the one before, so that terms and indexes only ever rise.
+        // Start above every known position of the ancestor, so that terms and indexes only
+        // increase.
         let position = Position {
             term: term.next(),
             index: ancestor.at.index.next(),
@@ -91,19 +94,21 @@ impl<S: StateMachine> GroupMachine<S> {
             .replica
             .recover(owner, generation, position, (ancestor, by_operator));
         let Some(snapshot) = snapshot else {
-            let why = "the state cannot be read back from a snapshot, with which another generation would begin";
+            let why = "failed to restore the state from the snapshot that starts the recovered \
+                 generation";
             self.group.stop(StopReason::Snapshot(why.to_owned()));
             return;
         };
         self.enter(now, &snapshot, genesis.creator.incarnation);
-        // It leads in this run alone, and says nothing before all of it is durable: else it could forget it while
-        // others have gone over.
+        // The member leads only in this run, and sends nothing until the new generation is durable.
+        // Otherwise, a crash could erase a generation to which other members have already switched.
         self.group.raft.vote_for_itself(&mut self.group.ctx);
         self.tell_recovered(ancestor.generation, known, &ancestor, None);
         self.group.raft.lead_as_creator(&mut self.group.ctx, now);
         self.group.note_leader(now);
         self.group.note_voting();
-        // An operator knows that the others are gone.
+        // A forced recovery needs no confirmation, because the operator has asserted (directly or
+        // through `recover_after`) that the other members have failed.
         if ancestor.word.is_some() {
             self.group.await_confirmation();
         }

@@ -1,4 +1,4 @@
-//! Snapshots: one put in place of the state, those of our own, and the log that they cover.
+//! Installs, caches and saves snapshots, and compacts the log that they cover.
 
 use smalti_base::mutant;
 use smalti_base::time::Instant;
@@ -7,12 +7,12 @@ use super::GroupMachine;
 use crate::{Entry, Event, Snapshot, StateMachine, StopReason};
 
 impl<S: StateMachine> GroupMachine<S> {
-    /// Puts a snapshot in place of the state and of the log below it.
+    /// Replaces the state, and the log up to the snapshot's index, with `snapshot`.
     pub(crate) fn install(&mut self, now: Instant, snapshot: Snapshot) {
         let group = &mut self.group;
         let position = snapshot.manifest.position;
         let is_ours = group.raft.generation() == Some(snapshot.manifest.generation);
-        // What is committed here already is newer, and would be undone.
+        // An older snapshot would undo entries that are already committed locally.
         let is_news =
             position.index > group.raft.commit() || mutant!(group.config, SnapshotOverNewerLog);
         if !is_ours || !is_news {
@@ -31,7 +31,7 @@ impl<S: StateMachine> GroupMachine<S> {
         self.shelf.put(now, snapshot);
     }
 
-    /// Puts the snapshot of the latest snapshot point on the shelf.
+    /// Adds the snapshot of the latest snapshot point to the snapshot cache.
     pub(crate) fn make_snapshot(&mut self, now: Instant) {
         let on_shelf = self.shelf.latest().map(|it| it.manifest.position);
         if self.replica.snapshot_position() > on_shelf
@@ -41,7 +41,7 @@ impl<S: StateMachine> GroupMachine<S> {
         }
     }
 
-    /// Saves the latest snapshot where it is durable, and drops the log that it covers.
+    /// Saves the latest snapshot if the group is durable, and compacts the log that it covers.
     pub(crate) fn go_on_compacting(&mut self, now: Instant) {
         let Some(point) = self.replica.snapshot_position() else {
             return;
@@ -53,8 +53,8 @@ impl<S: StateMachine> GroupMachine<S> {
         }
         let group = &mut self.group;
         self.saving.go_on(&mut group.ctx);
-        // A restart begins with the durable snapshot and goes on with the log: a log that begins above it
-        // lacks what lies between (schedule H25).
+        // A restart loads the durable snapshot and replays the log. Compacting beyond that snapshot
+        // would leave a gap (schedule H25).
         let mut covered = self.saving.covers().unwrap_or(point.index);
         if mutant!(group.config, CompactBeyondDurableSnapshot) {
             covered = self.replica.applied().index;

@@ -1,4 +1,5 @@
-//! All ways in which two nodes of a group go, one after the other or at once: those that stay go on, and lose nothing.
+//! Tests every combination of two sequential or simultaneous departures. The remaining members must
+//! stay available and lose no writes.
 
 use std::ops::Range;
 
@@ -8,26 +9,26 @@ use smalti_base::time::Duration;
 use super::Net;
 use crate::*;
 
-/// How long a node that leaves may take until the others can go on without it.
+/// The time that a leaving node may take to transfer its responsibilities.
 const WINDOW: Duration = Duration::from_secs(15);
 
-/// How a node goes.
+/// The manner in which a node departs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
-    /// It leaves for good, or a node of a group in memory is shut down.
+    /// The node leaves permanently, or an in-memory member shuts down.
     Leaves,
-    /// The same, and another node takes its place, under another key.
+    /// The node leaves, and a node with another key replaces it.
     IsReplaced,
     IsKilled,
 }
 
-/// Which node goes.
+/// The role of the departing node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Role {
     Leader,
-    /// A voter that follows, or a learner where there is none.
+    /// A voting follower, or a learner if there is none.
     Follower,
-    /// One that may vote and does not yet, or an observer where there is none.
+    /// A learner that may be promoted, or an observer if there is none.
     Learner,
 }
 
@@ -39,11 +40,11 @@ struct Case {
     written: Vec<Bytes>,
 }
 
-/// What became of a case.
+/// The outcome of a test case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum End {
     WentOn,
-    /// A crash took the quorum along, or there was nobody of that role.
+    /// A crash would break the quorum, or no node has the required role.
     OutOfBounds,
 }
 
@@ -58,7 +59,7 @@ impl Case {
         for n in observers.clone() {
             cluster.join_as(n, n as u64, LeadershipPreference::Observer);
         }
-        // They create the group, and those that come later are made voters.
+        // One node creates the group, and the nodes that join later are promoted to voters.
         cluster.run(Duration::from_secs(15));
         let written = Vec::new();
         Self {
@@ -100,7 +101,7 @@ impl Case {
         }
     }
 
-    /// Whether the others can go on if this node dies.
+    /// Returns whether the other members retain a quorum if node `n` crashes.
     fn can_die(&self, n: usize) -> bool {
         let Some(status) = self.status(n) else {
             return false;
@@ -121,7 +122,7 @@ impl Case {
         }
     }
 
-    /// Waits until the node has gone, or its request to leave has been refused.
+    /// Waits until the node has left, or its request to leave has been refused.
     fn finish(&mut self, n: usize, kind: Kind) {
         let until = self.cluster.now + WINDOW;
         while self.status(n).is_some() && self.cluster.now < until {
@@ -134,7 +135,7 @@ impl Case {
             assert!(voters == 1 || !self.can_die(n));
             return;
         }
-        // What it has said last arrives.
+        // Deliver the node's last messages.
         self.cluster.run(Duration::from_millis(1));
         self.remove(n);
         if kind == Kind::IsReplaced {
@@ -150,7 +151,7 @@ impl Case {
         }
     }
 
-    /// A node that stays writes something, within `limit`.
+    /// Writes a command on a remaining node, and fails unless it is applied within `limit`.
     fn writes(&mut self, limit: Duration) -> Result<(), String> {
         let Some(n) = self.present().find(|n| !self.observers.contains(n)) else {
             return Ok(());
@@ -185,7 +186,7 @@ impl Case {
     }
 
     fn run(&mut self, gone: [(Role, Kind); 2], at_once: bool) -> Result<End, String> {
-        // A leader that dies is missed first.
+        // A leader's crash must be detected first.
         let limit = |kind: Kind| match kind {
             Kind::IsKilled => Duration::from_secs(5),
             Kind::Leaves | Kind::IsReplaced => Duration::from_secs(2),
@@ -201,7 +202,7 @@ impl Case {
             }
             let stays = |other: &usize| *other != n && Some(*other) != first;
             if !self.present().any(|other| stays(&other)) {
-                // All that there is in memory goes with it.
+                // The last node takes all in-memory state with it.
                 return Ok(End::OutOfBounds);
             }
             self.begin(n, kind);
@@ -236,7 +237,7 @@ fn members_that_come_later_do_not_take_the_quorum_along() {
         assert_eq!(
             case.writes(Duration::from_secs(5)),
             Ok(()),
-            "{later} came later"
+            "{later} members joined later"
         );
         assert_eq!(case.has_all(), Ok(()));
     }
@@ -263,17 +264,18 @@ fn those_that_stay_go_on_and_lose_nothing() {
                         Ok(End::WentOn) => went_on += 1,
                         Ok(End::OutOfBounds) => {}
                         Err(why) => failures.push(format!(
-                            "{storage:?}, {members} members, {observers} observers, {first:?} then {second:?}, at once {at_once}: {why}"
+                            "{storage:?}, {members} members, {observers} observers, {first:?} \
+                             then {second:?}, simultaneous: {at_once}: {why}"
                         )),
                     }
                 }
             }
         }
     }
-    println!("{went_on} cases went on");
+    println!("{went_on} cases stayed available");
     assert!(
         failures.is_empty(),
-        "{} of them failed:\n{}",
+        "{} cases failed:\n{}",
         failures.len(),
         failures.join("\n")
     );

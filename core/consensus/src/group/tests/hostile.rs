@@ -1,4 +1,4 @@
-//! What a member says that keeps to no rule is refused, and nobody panics over it.
+//! Tests that a member rejects protocol violations without panicking.
 
 use smalti_base::id::{Digest, PeerId};
 

@@ -180,7 +180,7 @@ fn blank(index: u64, term: u64) -> Entry {
     }
 }
 
-/// The first hello of a peer that has nothing.
+/// Returns the first hello of a peer with an empty log.
 fn hello() -> Hello {
     Hello {
         terms: Terms::default(),

@@ -1,4 +1,4 @@
-//! Of a member that may only read nothing is heard but what concerns it alone.
+//! Tests that a read-only member cannot affect the state of other members.
 
 use bytes::Bytes;
 use smalti_base::Machine;
@@ -52,7 +52,8 @@ fn shown(case: &Single) -> String {
     format!("{:?} {:?}", case.machine.status(), case.machine.state())
 }
 
-/// One of each that is not for readers to say, as such a one would choose it.
+/// Returns one message of each type that readers must not send, with contents chosen by an
+/// attacker.
 fn not_for_readers(victim: &Status<'_>) -> Vec<Message> {
     let (term, last) = (victim.term.next(), victim.last.index);
     let request = VoteRequest {
@@ -205,7 +206,8 @@ fn what_only_writers_say_is_never_said_by_a_reader() {
     for message in not_for_readers(&case.machine.status()) {
         assert!(!access::may_say(&message), "{message:?}");
     }
-    // As a reader it is asked for all that a member says without being asked, and would answer as a writer.
+    // Send a reader every request that a writer would answer, and trigger every message that a
+    // member sends unprompted.
     case = candidate(true);
     case.input(Input::Bonded(WRITER));
     introduce_in(&mut case, WRITER, hello(), Some(ELSEWHERE));
@@ -288,7 +290,7 @@ fn what_a_reader_says_of_the_group_sends_nobody_anywhere() {
     };
     introduce_in(&mut case, READER, lie, Some(ELSEWHERE));
     assert_eq!(shown(&case), before);
-    // Nor is it ever a voter, whatever it says that it wants.
+    // A reader is never promoted to a voter, regardless of its preference.
     lie.ping = 4;
     introduce(&mut case, READER, lie);
     for round in 0..100 {
@@ -304,14 +306,14 @@ fn what_a_reader_says_of_the_group_sends_nobody_anywhere() {
     }
     assert_eq!(case.machine.status().configuration.voters.len(), 1);
 
-    // A candidate neither joins what a reader speaks of, nor waits for it.
+    // A candidate neither joins nor waits for a generation that a reader announces.
     let mut case = candidate(false);
     introduce_in(&mut case, READER, lie, Some(ELSEWHERE));
     assert_eq!(case.machine.status().generation, None);
     case.input(Input::Create(Creation::default()));
     let joined = case.machine.status().generation;
     assert!(joined.is_some_and(|joined| joined != ELSEWHERE));
-    // But what a writer speaks of.
+    // A candidate does join a generation that a writer announces.
     let mut case = candidate(false);
     case.input(Input::Bonded(WRITER));
     introduce_in(&mut case, WRITER, hello(), Some(ELSEWHERE));
@@ -321,7 +323,7 @@ fn what_a_reader_says_of_the_group_sends_nobody_anywhere() {
 #[test]
 fn a_reader_leaves_room_for_the_reads_of_others_and_asks_nobody_else_anything() {
     let mut case = leader();
-    // In one turn: answered once a round has confirmed them.
+    // All requests arrive in one turn, and are answered once a heartbeat round has confirmed them.
     let generation = case.machine.status().generation;
     for id in 0..100_000 {
         let message = Message::ReadIndex { id };
@@ -338,7 +340,7 @@ fn a_reader_leaves_room_for_the_reads_of_others_and_asks_nobody_else_anything() 
         matches!(envelope.message, Message::ReadIndexReply { .. })
     });
     assert_eq!(answers.count(), 32_768);
-    // All are forgotten when they are answered.
+    // Answered requests no longer count towards the limit.
     let said = hear(&mut case, READER, Message::ReadIndex { id: 1 });
     let is_reply = |output: &Output| match output {
         Output::Send(_, envelope) => matches!(envelope.message, Message::ReadIndexReply { .. }),
@@ -346,7 +348,7 @@ fn a_reader_leaves_room_for_the_reads_of_others_and_asks_nobody_else_anything() 
     };
     assert!(said.iter().any(is_reply));
 
-    // Whatever becomes of it, only it is asked.
+    // If a reader changes its run or incarnation, only that reader is sent a hello.
     case.input(Input::Bonded(WRITER));
     introduce(&mut case, WRITER, hello());
     case.advance(Duration::from_secs(1));

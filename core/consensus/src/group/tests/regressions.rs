@@ -1,4 +1,4 @@
-//! What the campaign has found.
+//! Regression tests for bugs that the simulation campaign has found.
 
 use smalti_base::Machine;
 use smalti_base::time::Duration;
@@ -12,7 +12,7 @@ fn a_peer_that_has_forgotten_who_we_are_is_told_again() {
     cluster.run(Duration::from_secs(5));
     let leader = cluster.leader().unwrap();
     let other = (leader + 1) % 3;
-    // The bond is made anew, and the other end learns nothing of it.
+    // One end re-establishes the bond, and the other end does not notice.
     cluster.bond(leader, other);
     cluster.run(Duration::from_secs(1));
     cluster.execute(other, 1);
@@ -33,7 +33,7 @@ fn a_leader_that_hands_over_waits_with_its_own_commands() {
     cluster.execute(leader, 2);
     cluster.run(Duration::from_millis(1_500));
     cluster.input(leader, Input::TransferLeadership(None));
-    // What is due again cannot be sent: time passes all the same.
+    // The retry cannot be sent during the transfer, but the next deadline must still advance.
     let deadline = |cluster: &Net| cluster.machine(leader).unwrap().poll_timeout().unwrap();
     for _ in 0..100 {
         let (at, _) = deadline(&cluster);
@@ -42,7 +42,7 @@ fn a_leader_that_hands_over_waits_with_its_own_commands() {
     let (at, reason) = deadline(&cluster);
     assert!(
         at > cluster.now,
-        "{reason} at {at}, and it is {}",
+        "timeout `{reason}` is due at {at}, which is not after the current time {}",
         cluster.now
     );
 }
@@ -57,7 +57,7 @@ fn a_follower_that_differs_where_the_leader_s_log_begins_catches_up() {
     let mut cluster = Net::new(3, config);
     cluster.run(Duration::from_secs(5));
     let leader = cluster.leader().unwrap();
-    // It goes on alone, with entries that no other will have.
+    // The partitioned leader appends entries that no other member receives.
     for other in (0..3).filter(|other| *other != leader) {
         cluster.cut.extend([(leader, other), (other, leader)]);
     }
@@ -75,13 +75,13 @@ fn a_follower_that_differs_where_the_leader_s_log_begins_catches_up() {
     let kept = |cluster: &Net| cluster.status(next).first_retained;
     let status = cluster.status(leader);
     let (shared, last) = (status.commit, status.last.index);
-    // The other leader's log comes to begin within what the first has to itself.
+    // Compact the new leader's log until it starts within the old leader's conflicting entries.
     while kept(&cluster) <= shared.next() {
         cluster.execute(next, call);
         call += 1;
         cluster.run(Duration::from_millis(1));
     }
-    assert!(kept(&cluster) <= last, "{} of {last}", kept(&cluster));
+    assert!(kept(&cluster) <= last, "the first retained index {} exceeds {last}", kept(&cluster));
     cluster.cut.clear();
     cluster.run(Duration::from_secs(5));
     assert_eq!(cluster.list(leader), cluster.list(next));

@@ -1,4 +1,4 @@
-//! Members that do not reach the leader go on by one that does, and nothing else is passed on.
+//! Tests that members reach the leader through a relay, and that no other messages are relayed.
 
 use smalti_base::id::{Digest, PeerId};
 use smalti_base::time::Duration;
@@ -6,10 +6,10 @@ use smalti_base::time::Duration;
 use super::{Net, envelope, hear_in, hello, single};
 use crate::*;
 
-/// Pairs that are not connected, by their places.
+/// The pairs of node indexes that are not connected.
 type Cuts = &'static [(usize, usize)];
 
-/// Networks in which any two are connected, or have one between them that is connected to both.
+/// Topologies in which any two nodes are connected directly or through one other node.
 const NETWORKS: [(&str, usize, Cuts); 6] = [
     ("a line of three", 3, &[(0, 2)]),
     ("a ring of four", 4, &[(0, 2), (1, 3)]),
@@ -24,10 +24,11 @@ const NETWORKS: [(&str, usize, Cuts); 6] = [
         5,
         &[(1, 2), (1, 3), (1, 4), (2, 3), (2, 4), (3, 4)],
     ),
-    ("one pair apart", 5, &[(1, 4)]),
+    ("one disconnected pair", 5, &[(1, 4)]),
 ];
 
-/// Lets `cuts` come true among members whose places are turned by `turn`, and has each write and read.
+/// Disconnects the pairs in `cuts`, with node indexes rotated by `turn`, and checks that every
+/// member can write and read.
 fn all_go_on(name: &str, count: usize, cuts: Cuts, turn: usize) {
     let mut cluster = Net::new(count, Config::default());
     cluster.run(Duration::from_secs(8));
@@ -38,15 +39,15 @@ fn all_go_on(name: &str, count: usize, cuts: Cuts, turn: usize) {
             cluster.unbond(from, to);
         }
     }
-    // A leader that reaches no majority is replaced first.
+    // A leader that cannot reach a quorum is replaced first.
     cluster.run(Duration::from_secs(12));
     for n in 0..count {
         cluster.execute(n, n as u64);
         cluster.input(n, Input::Read(ReadId(n as u64)));
     }
     cluster.run(Duration::from_secs(2));
-    assert_eq!(cluster.hooks.calls.len(), count, "{name} turned by {turn}");
-    assert_eq!(cluster.hooks.reads, count, "{name} turned by {turn}");
+    assert_eq!(cluster.hooks.calls.len(), count, "{name} rotated by {turn}");
+    assert_eq!(cluster.hooks.reads, count, "{name} rotated by {turn}");
     let leader = cluster.leader();
     let term = |cluster: &Net| cluster.status(0).term;
     let before = term(&cluster);
@@ -57,7 +58,7 @@ fn all_go_on(name: &str, count: usize, cuts: Cuts, turn: usize) {
         "{name}"
     );
     for n in 0..count {
-        assert_eq!(cluster.list(n).len(), count, "{name} turned by {turn}: {n}");
+        assert_eq!(cluster.list(n).len(), count, "{name} rotated by {turn}: {n}");
     }
 }
 
@@ -80,8 +81,12 @@ fn id(n: u8) -> PeerId {
     PeerId::from_bytes([n; 32])
 }
 
-/// What a member that follows [`LEADER`] and is connected to the three after it makes of a message of `from`, `later` than it
-/// has last heard the leader: to whom it passes it on, and as whose; and whether it shuts the sender out.
+/// Delivers a message from `from` to a member that follows [`LEADER`] and is also connected to
+/// [`FOLLOWER`], [`READER`] and [`ELSEWHERE`]. The message arrives `later` after the leader's last
+/// append.
+///
+/// Returns the recipient and the relay header of the relayed message, and whether the member
+/// reported a protocol violation.
 fn passed_on(
     from: u8,
     relay: Relay,
@@ -152,28 +157,28 @@ fn messages_are_passed_on_between_a_leader_and_who_is_connected() {
         ),
         (FOLLOWER, to(LEADER), read(), soon, as_of(LEADER, FOLLOWER)),
         (LEADER, to(FOLLOWER), read(), soon, as_of(FOLLOWER, LEADER)),
-        // The leader is not heard any more.
+        // The leader has timed out.
         (FOLLOWER, Relay::ToLeader, read(), late, None),
-        // Nothing about elections.
+        // Election messages are not relayed.
         (FOLLOWER, to(LEADER), vote, soon, None),
-        // Not to who is not there, may only read, or is of another generation, nor back.
+        // Nothing is relayed to unknown peers, readers, other generations or back to the sender.
         (LEADER, to(UNKNOWN), read(), soon, None),
         (LEADER, to(READER), read(), soon, None),
         (LEADER, to(ELSEWHERE), read(), soon, None),
         (LEADER, Relay::ToLeader, read(), soon, None),
         (FOLLOWER, to(FOLLOWER), read(), soon, None),
         (ELSEWHERE, to(LEADER), read(), soon, None),
-        // What was passed on once is not passed on again.
+        // A relayed message is not relayed again.
         (FOLLOWER, Relay::From(id(UNKNOWN)), read(), soon, None),
     ];
     for (from, relay, message, later, expected) in cases {
-        let case = format!("{relay:?} of {from}: {message:?}");
+        let case = format!("{relay:?} from {from}: {message:?}");
         let (passed, is_shut_out) = passed_on(from, relay, message, later);
         assert_eq!(passed, expected, "{case}");
         assert!(!is_shut_out, "{case}");
     }
     for relay in [Relay::ToLeader, to(LEADER), Relay::From(id(UNKNOWN))] {
         let answer = passed_on(READER, relay, read(), soon);
-        assert_eq!(answer, (None, true), "{relay:?} of one that may only read");
+        assert_eq!(answer, (None, true), "{relay:?} from a read-only member");
     }
 }

@@ -1,10 +1,12 @@
-//! Catch-up: how a member that lacks much of the log gets it from all the others at once, and spares the
-//! leader.
+//! Catch-up: a lagging member fetches the log from all other members in parallel, which offloads
+//! the leader.
 //!
-//! [`CatchUp`] is the side that lacks entries: it hands over committed entries in order and without holes,
-//! or a snapshot where entries are no longer kept anywhere. It decides on nothing: what it hands over
-//! never counts as acknowledged before the leader has compared the logs, and a member that catches up votes
-//! and stands for election like any other. [`fetch`] and [`SnapshotShelf`] are the side that has them.
+//! [`CatchUp`] is the client. It yields contiguous committed entries in order, or a snapshot if all
+//! members have compacted the entries. Catch-up does not affect consensus. Fetched entries count as
+//! acknowledged only after the leader's consistency check, and a member that is catching up votes
+//! and campaigns like any other.
+//!
+//! [`fetch`] and [`SnapshotShelf`] are the server.
 
 mod pieces;
 mod serve;
@@ -30,33 +32,33 @@ use crate::{
     Config, Entry, Generation, Index, Manifest, Member, Message, Payload, Position, Snapshot, Term,
 };
 
-/// What a catch-up has to know from the start.
+/// The initial parameters of a catch-up.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Gap {
-    /// The generation whose log it is.
+    /// The generation to which the log belongs.
     pub(crate) generation: Generation,
-    /// All up to here is there and committed.
+    /// The local commit index.
     pub(crate) have: Index,
-    /// How far the leader knows the log to be committed.
+    /// The leader's commit index.
     pub(crate) target: Index,
-    /// Whether equal states of the group's state machine have equal chunks everywhere.
+    /// Whether equal states encode to equal chunks on every member.
     pub(crate) is_canonical: bool,
 }
 
-/// What a catch-up has got, in the order of the log.
+/// Data that a catch-up yields, in log order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Gained {
-    /// Committed entries: the first follows on what was handed over before.
+    /// Committed entries that directly follow the previous output.
     Entries(Vec<Entry>),
-    /// A snapshot that goes beyond what was handed over before.
+    /// A snapshot that is newer than the previous output.
     Snapshot(Snapshot),
 }
 
-/// Fetches what a member lacks. Made when the leader's log is found to begin beyond the member's own, and
-/// dropped when the logs meet, or another generation begins.
+/// Fetches the entries that a member lacks. It is created when the member is too far behind the
+/// leader's log, and dropped when the logs match or the generation changes.
 ///
-/// After each call [`poll_message`](Self::poll_message) and [`poll_gained`](Self::poll_gained) are to be
-/// called until they give nothing.
+/// After each call, the caller must drain [`poll_message`](Self::poll_message) and
+/// [`poll_gained`](Self::poll_gained).
 #[derive(Debug)]
 pub(crate) struct CatchUp {
     generation: Generation,
@@ -93,7 +95,7 @@ impl CatchUp {
         catch_up
     }
 
-    /// The leader has committed up to `commit`, and has its log from `first_retained` on.
+    /// Updates the leader's commit index and first retained index.
     pub(crate) fn leader_at(&mut self, now: Instant, commit: Index, first_retained: Index) {
         self.target = self.target.max(commit);
         self.sources
@@ -101,8 +103,8 @@ impl CatchUp {
         self.pump(now);
     }
 
-    /// Those that may be asked now, and who leads: after each change of the bonded members, or of their
-    /// incarnations, or of the leader.
+    /// Updates the sources and the leader. Must be called whenever the bonded members, their
+    /// incarnations or the leader change.
     pub(crate) fn sources_changed(
         &mut self,
         now: Instant,
@@ -113,29 +115,29 @@ impl CatchUp {
         self.pump(now);
     }
 
-    /// The leader when the sources were last told.
+    /// Returns the leader as of the last update of the sources.
     pub(crate) const fn leader(&self) -> PeerId {
         self.sources.leader()
     }
 
-    /// All up to `position` is there and committed by other means.
+    /// Records that the log was committed up to `position` by other means.
     pub(crate) fn advance(&mut self, now: Instant, position: Position) {
         self.pieces.advance(position.index, position.term);
         self.pump(now);
     }
 
-    /// Whether it has handed over all that it knows to be committed.
+    /// Returns whether all entries that are known to be committed have been yielded.
     pub(crate) fn is_complete(&self) -> bool {
         self.pieces.have() >= self.target && self.gained.is_empty()
     }
 
-    /// Whether there is anybody left who may be asked. If not, only a new catch-up helps: it trusts
-    /// everybody again.
+    /// Returns whether a trusted source remains. If not, the caller must start a new catch-up,
+    /// which trusts all sources again.
     pub(crate) fn has_sources(&self) -> bool {
         self.sources.is_any_trusted()
     }
 
-    /// Takes entries that a peer has sent.
+    /// Handles entries from a peer.
     pub(crate) fn fetched(
         &mut self,
         now: Instant,
@@ -158,7 +160,7 @@ impl CatchUp {
         self.pump(now);
     }
 
-    /// A peer says that entries are no longer there, or not yet.
+    /// Handles a peer's response that the entries are compacted or not committed yet.
     pub(crate) fn gone(
         &mut self,
         now: Instant,
@@ -180,7 +182,7 @@ impl CatchUp {
         self.pump(now);
     }
 
-    /// Takes the manifest of a peer's snapshot.
+    /// Handles the manifest of a peer's snapshot.
     pub(crate) fn manifest(&mut self, now: Instant, from: PeerId, manifest: Option<Manifest>) {
         let is_asked = self
             .sources
@@ -201,7 +203,7 @@ impl CatchUp {
         self.pump(now);
     }
 
-    /// Takes a chunk of a peer's snapshot.
+    /// Handles a chunk of a peer's snapshot.
     pub(crate) fn chunk(
         &mut self,
         now: Instant,
@@ -226,7 +228,7 @@ impl CatchUp {
         self.pump(now);
     }
 
-    /// When [`handle_timeout`](Self::handle_timeout) is to be called.
+    /// Returns when [`handle_timeout`](Self::handle_timeout) must be called.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         if self.pieces.have() >= self.target {
             return None;
@@ -238,24 +240,24 @@ impl CatchUp {
             .min()
     }
 
-    /// Does what has become due.
+    /// Handles expired deadlines.
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
         self.sources.expire(now);
         self.transfer.expire(now);
         self.pump(now);
     }
 
-    /// The next message to send.
+    /// Returns the next message to send.
     pub(crate) fn poll_message(&mut self) -> Option<(PeerId, Message)> {
         self.messages.pop_front()
     }
 
-    /// What has come next in the order of the log.
+    /// Returns the next entries or snapshot, in log order.
     pub(crate) fn poll_gained(&mut self) -> Option<Gained> {
         self.gained.pop_front()
     }
 
-    /// The last entry that `from` was asked for beginning with `first`, now that it has answered.
+    /// Completes the request to `from` that starts at `first`, and returns its last index.
     fn asked_for(&mut self, from: PeerId, first: Index) -> Option<Index> {
         let is_such =
             |asked: &Asked| matches!(asked, Asked::Entries { first: of, .. } if *of == first);
@@ -265,7 +267,7 @@ impl CatchUp {
         }
     }
 
-    /// Whether an honest source may have sent the entries for those from `first` to `last`.
+    /// Returns whether `entries` are a valid response to a request for `first..=last`.
     fn are_sound(&self, entries: &[Entry], first: Index, last: Index) -> bool {
         let mut next = first;
         let mut term = Term(1);
@@ -299,7 +301,7 @@ impl CatchUp {
         !entries.is_empty()
     }
 
-    /// Hands over what can be, and asks for what can be asked for.
+    /// Yields the data that is ready, and sends further requests.
     fn pump(&mut self, now: Instant) {
         let mut ready = Vec::new();
         while let Err(liar) = self.pieces.drain(&mut ready) {
@@ -323,12 +325,13 @@ impl CatchUp {
             self.target = self.target.max(position.index);
             self.pieces.advance(position.index, position.term);
             self.gained.push_back(Gained::Snapshot(snapshot));
-            // What was held above the snapshot follows on it now.
+            // Buffered entries may directly follow the snapshot.
             self.pump(now);
         }
     }
 
-    /// Asks for all entries that somebody has time for; whether the first is gone for good.
+    /// Requests entries from all sources that have capacity. Returns whether the first missing
+    /// entry was compacted and no source can serve it.
     fn ask_for_entries(&mut self, now: Instant) -> bool {
         self.pieces.plan(self.target);
         let next = self.pieces.have().next();

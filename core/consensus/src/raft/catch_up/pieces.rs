@@ -1,4 +1,4 @@
-//! The range of entries that are lacking, cut into pieces, and put in order again.
+//! Splits the missing entries into ranges, and reassembles the responses in order.
 
 use std::collections::VecDeque;
 
@@ -6,13 +6,13 @@ use smalti_base::id::PeerId;
 
 use crate::{Entry, Index, Term};
 
-/// So many pieces are asked for, or held until those before them have come.
+/// The maximum number of ranges that are requested or buffered at a time.
 pub(crate) const PIECES_MAX: usize = 32;
 
-/// While entries of so many bytes are held, only the first piece is asked for.
+/// The number of buffered bytes at which only the first range is still requested.
 const HELD_BYTES_MAX: usize = 16 << 20;
 
-/// Entries of one reply.
+/// The entries of one response.
 #[derive(Debug)]
 struct Fragment {
     from: PeerId,
@@ -21,29 +21,29 @@ struct Fragment {
 
 #[derive(Debug)]
 struct Piece {
-    /// The first entry that has not come.
+    /// The first entry that has not been received.
     next: Index,
-    /// The last entry of the piece.
+    /// The last entry of the range.
     last: Index,
-    /// What has come and was not handed over. Ends before `next`.
+    /// The entries before `next` that have been received but not yielded.
     fragments: Vec<Fragment>,
 }
 
-/// Pieces that follow each other without a gap, the first from one above what was handed over.
+/// A window of contiguous ranges, which starts after the last yielded entry.
 #[derive(Debug)]
 pub(crate) struct Pieces {
-    /// Entries of a piece.
+    /// The number of entries per range.
     len: u64,
-    /// All up to here was handed over.
+    /// The last yielded index.
     have: Index,
-    /// The greatest term handed over.
+    /// The highest yielded term.
     term: Term,
     pieces: VecDeque<Piece>,
     held_bytes: usize,
 }
 
 impl Pieces {
-    /// Pieces of `len` entries that follow on `have`.
+    /// Creates a window that starts after `have` and has ranges of `len` entries.
     pub(crate) const fn new(have: Index, len: u64) -> Self {
         Self {
             len,
@@ -58,7 +58,7 @@ impl Pieces {
         self.have
     }
 
-    /// Cuts pieces up to `target`, as far as the window reaches.
+    /// Adds ranges up to `target`, until the window is full.
     pub(crate) fn plan(&mut self, target: Index) {
         while self.pieces.len() < PIECES_MAX {
             let planned = self.pieces.back().map_or(self.have, |piece| piece.last);
@@ -73,7 +73,7 @@ impl Pieces {
         }
     }
 
-    /// First and last of the entries to ask for, lowest first.
+    /// Returns the first and last index of each range to request, in ascending order.
     pub(crate) fn wanted(&self) -> impl Iterator<Item = (Index, Index)> + '_ {
         let room = if self.held_bytes < HELD_BYTES_MAX {
             PIECES_MAX
@@ -87,8 +87,8 @@ impl Pieces {
             .map(|piece| (piece.next, piece.last))
     }
 
-    /// Keeps what `from` has sent, unless somebody else was faster. The entries follow each other, and the
-    /// caller has checked that they lie within what was asked for.
+    /// Buffers the entries from `from`, unless another source was faster. The caller must have
+    /// checked that they are consecutive and within the requested range.
     pub(crate) fn accept(&mut self, from: PeerId, entries: Vec<Entry>) {
         let Some((first, last)) = entries.first().zip(entries.last()) else {
             return;
@@ -105,11 +105,12 @@ impl Pieces {
         }
     }
 
-    /// Hands over what follows without a hole on what was handed over before.
+    /// Moves the entries that directly follow the last yielded one to `ready`.
     ///
     /// # Errors
-    /// The source of entries whose term is below that of an entry before them: these, and what came after
-    /// them in their piece, are asked for again.
+    ///
+    /// Returns the source of entries whose term is lower than that of an earlier entry. Those
+    /// entries and the rest of their range are requested again.
     pub(crate) fn drain(&mut self, ready: &mut Vec<Entry>) -> Result<(), PeerId> {
         while let Some(piece) = self.pieces.front_mut() {
             let mut fragments = std::mem::take(&mut piece.fragments).into_iter();
@@ -138,7 +139,7 @@ impl Pieces {
         Ok(())
     }
 
-    /// Takes note that all up to `index` is there by other means.
+    /// Records that the entries up to `index` were obtained by other means.
     pub(crate) fn advance(&mut self, index: Index, term: Term) {
         if index <= self.have {
             return;

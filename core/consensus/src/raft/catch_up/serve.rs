@@ -1,27 +1,29 @@
-//! Answers those who catch up, from the log.
+//! Serves log entries to members that are catching up.
 
 use smalti_base::mutant;
 
 use crate::{Config, Entry, Index, Message};
 
-/// No entry is added to a reply that has so many bytes.
+/// The size in bytes at which a response is full.
 const REPLY_BYTES: usize = 256 << 10;
 
-/// A log that can be read.
+/// Read access to a log.
 pub(crate) trait LogView {
-    /// The entry at `index`, if it is kept.
+    /// Returns the entry at `index`, if it is retained.
     fn entry(&self, index: Index) -> Option<&Entry>;
-    /// The lowest index that is kept; above the last where none is.
+    /// Returns the first retained index, which exceeds the last index if the log is empty.
     fn first_retained(&self) -> Index;
-    /// The last index.
+    /// Returns the last index.
     fn last_index(&self) -> Index;
-    /// How far it is known to be committed.
+    /// Returns the commit index.
     fn commit(&self) -> Index;
 }
 
-/// The answer to [`Message::Fetch`]: what is committed of the entries from `first` to `last`, as far as one
-/// reply goes, and at least the first. Nothing uncommitted is ever given away: a member that takes it for committed
-/// would keep it when the leader has something else there.
+/// Responds to [`Message::Fetch`] with the committed entries in `first..=last` that fit in one
+/// message. The first entry is included regardless of its size.
+///
+/// Uncommitted entries are never served. The receiver would treat them as committed, and retain
+/// them even if the leader has different entries.
 pub(crate) fn fetch(config: &Config, log: &impl LogView, first: Index, last: Index) -> Message {
     let commit = if mutant!(config, UncommittedServed) {
         log.last_index()

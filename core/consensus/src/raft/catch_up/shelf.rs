@@ -1,4 +1,4 @@
-//! The snapshots that can be fetched, and the log that those who fetch them will need next.
+//! Caches snapshots for other members, and pins the log entries that those members need next.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,53 +9,54 @@ use smalti_base::time::{Duration, Instant};
 use super::pieces::PIECES_MAX;
 use crate::{Config, Index, Message, Position, Snapshot};
 
-/// Entries of so many bytes are kept for those who fetch a snapshot, or of as many as it has itself if that is
-/// more: what is written while it is fetched grows with the time that it takes.
+/// The maximum size of the pinned entries, unless the snapshot is larger. The limit then equals the
+/// snapshot's size, because more entries are written during a longer transfer.
 const PINNED_BYTES: usize = 64 << 20;
 
-/// By so much longer a peer is waited for that was silent for too long.
+/// The factor by which a peer's TTL grows after its pin has expired.
 const PATIENCE_GROWTH: u32 = 4;
 
-/// Nobody is waited for any longer.
+/// The maximum TTL.
 const PATIENCE_MAX: Duration = Duration::from_secs(24 * 3_600);
 
-/// What one peer will need next.
+/// The data that is retained for one peer.
 #[derive(Clone, Copy, Debug)]
 struct Pin {
-    /// The snapshot it fetches.
+    /// The snapshot that the peer is fetching.
     position: Position,
-    /// The first entry it may ask for after it.
+    /// The first entry that the peer may request after the snapshot.
     needs: Index,
-    /// It has asked for nothing since too long to be waited for after this instant.
+    /// The time at which the pin expires, unless the peer sends another request.
     until: Instant,
 }
 
-/// The latest snapshot, and the one before it for as long as somebody fetches it.
+/// The latest snapshot, and an older one while a peer is still fetching it.
 ///
-/// A snapshot may take longer to fetch than the next one takes to be made. So that whoever fetches it gets
-/// through, the one in transfer is kept until the transfer ends, and so is the log above it, within
-/// limits.
+/// Fetching a snapshot may take longer than creating the next one. To let the transfer complete,
+/// the cache retains that snapshot and, within limits, the log after it.
 #[derive(Debug)]
 pub(crate) struct SnapshotShelf {
     latest: Option<Arc<Snapshot>>,
-    /// The bytes of its chunks.
+    /// The size of the latest snapshot in bytes.
     latest_bytes: usize,
-    /// Counts the changes of what must be kept for others.
+    /// The number of changes to the data that must be retained for peers.
     changes: u64,
     previous: Option<Arc<Snapshot>>,
     pins: BTreeMap<PeerId, Pin>,
-    /// A transfer ends when nothing was asked for so long.
+    /// The time without a request after which a transfer expires.
     ttl: Duration,
-    /// The same for peers that have fetched a snapshot, as far as they are there. A peer that restores a great state asks for
-    /// nothing meanwhile. If that takes too long the log above the snapshot is gone, and all begins anew: so each time
-    /// the peer is waited for longer.
+    /// The TTL of each connected peer that has fetched a snapshot.
+    ///
+    /// A peer sends no requests while it restores a large state. If that takes too long, the log
+    /// after the snapshot is compacted and the transfer restarts, so the TTL grows with each
+    /// attempt.
     patience: BTreeMap<PeerId, Duration>,
-    /// How far from the first entry that is lacking others may be asked for.
+    /// The maximum distance between a peer's first missing entry and the entries that it requests.
     window: u64,
 }
 
 impl SnapshotShelf {
-    /// An empty one.
+    /// Creates an empty cache.
     pub(crate) fn new(config: &Config) -> Self {
         Self {
             latest: None,
@@ -69,24 +70,25 @@ impl SnapshotShelf {
         }
     }
 
-    /// The latest snapshot.
+    /// Returns the latest snapshot.
     pub(crate) const fn latest(&self) -> Option<&Arc<Snapshot>> {
         self.latest.as_ref()
     }
 
-    /// Puts a newer snapshot on the shelf.
+    /// Stores a newer snapshot.
     pub(crate) fn put(&mut self, now: Instant, snapshot: Arc<Snapshot>) {
         self.handle_timeout(now);
         self.latest_bytes = snapshot.chunks.iter().map(bytes::Bytes::len).sum();
         self.changes += 1;
         let before = self.latest.replace(snapshot);
-        // Of two in transfer the older stays: it is nearer to its end.
+        // If two snapshots are being fetched, the older transfer is closer to completion and is
+        // retained.
         if self.previous.is_none() {
             self.previous = before.filter(|before| self.is_fetched(before));
         }
     }
 
-    /// The answer to [`Message::FetchManifest`].
+    /// Responds to [`Message::FetchManifest`].
     pub(crate) fn manifest(&mut self, now: Instant, peer: PeerId) -> Message {
         let manifest = self.latest.as_ref().map(|snapshot| &snapshot.manifest);
         let answer = Message::Manifest(manifest.cloned().map(Box::new));
@@ -103,7 +105,7 @@ impl SnapshotShelf {
         answer
     }
 
-    /// The answer to [`Message::FetchChunk`].
+    /// Responds to [`Message::FetchChunk`].
     pub(crate) fn chunk(
         &mut self,
         now: Instant,
@@ -128,8 +130,8 @@ impl SnapshotShelf {
         }
     }
 
-    /// Takes note that `peer` asks for entries from `first` on: one that has fetched a snapshot may need
-    /// more of what follows on it.
+    /// Records that `peer` requests entries from `first`. This renews its pin, because it may need
+    /// more of the entries after its snapshot.
     pub(crate) fn fetches(&mut self, now: Instant, peer: PeerId, first: Index) {
         let until = now + self.patience_with(&peer);
         if let Some(pin) = self.pins.get_mut(&peer)
@@ -137,27 +139,29 @@ impl SnapshotShelf {
         {
             pin.until = until;
             self.changes += 1;
-            // It asks for nothing that is further than its window from what it needs next.
+            // A peer never requests entries more than one window beyond its first missing entry.
             pin.needs = pin.needs.max(Index(first.0.saturating_sub(self.window)));
         }
     }
 
-    /// Nothing is kept for `peer` any longer: it is gone.
+    /// Releases all data that is retained for a disconnected peer.
     pub(crate) fn forget(&mut self, peer: &PeerId) {
         self.pins.remove(peer);
         self.patience.remove(peer);
         self.tidy();
     }
 
-    /// Grows whenever [`keep_from`](Self::keep_from) may give another answer than before.
+    /// Returns a counter that increases whenever the result of [`keep_from`](Self::keep_from) may
+    /// change.
     pub(crate) const fn changes(&self) -> u64 {
         self.changes
     }
 
-    /// Where the log may be cut that would be kept from `wanted` on if nobody fetched anything. `size` tells
-    /// the bytes of an entry; it is asked for those that are kept only for others.
+    /// Returns the first log index to retain, which is `wanted` if no peer has pinned earlier
+    /// entries. `size` returns the size of an entry, and is only called for pinned entries.
     ///
-    /// Where what a transfer needs has too many bytes, nothing is kept for it: a part would not help.
+    /// A pin that exceeds the size limit is ignored, because a part of its entries would be
+    /// useless.
     pub(crate) fn keep_from(
         &self,
         now: Instant,
@@ -192,12 +196,12 @@ impl SnapshotShelf {
         keep
     }
 
-    /// When [`handle_timeout`](Self::handle_timeout) has something to do.
+    /// Returns when [`handle_timeout`](Self::handle_timeout) must be called.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         self.pins.values().map(|pin| pin.until).min()
     }
 
-    /// Ends the transfers in which nothing was asked for too long.
+    /// Removes expired pins.
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
         let before = self.pins.len();
         self.pins.retain(|_, pin| pin.until > now);
@@ -224,7 +228,7 @@ impl SnapshotShelf {
         self.patience.get(peer).copied().unwrap_or(self.ttl)
     }
 
-    /// Drops the snapshot before the latest when nobody fetches it.
+    /// Drops the previous snapshot unless a peer is fetching it.
     fn tidy(&mut self) {
         self.changes += 1;
         let previous = self.previous.take();

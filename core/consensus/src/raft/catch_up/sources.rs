@@ -1,4 +1,4 @@
-//! Which members are asked, for what, and what is known of each.
+//! Selects the sources of a catch-up and tracks their requests.
 
 use std::collections::BTreeMap;
 
@@ -8,19 +8,20 @@ use smalti_base::time::{Duration, Instant};
 
 use crate::{Config, Index, Member, Position};
 
-/// So many requests for entries may be with one source at a time.
+/// The maximum number of concurrent entry requests per source.
 pub(crate) const REQUESTS_MAX: usize = 2;
 
-/// So many requests for chunks may be with one source at a time. Chunks are shorter than runs of entries.
+/// The maximum number of concurrent chunk requests per source. Chunks are smaller than batches of
+/// entries.
 pub(crate) const CHUNK_REQUESTS_MAX: usize = 8;
 
-/// After so many timeouts in a row a source is no longer waited for in place of another.
+/// The number of consecutive timeouts after which a source is only used as a last resort.
 const FAILURES_MAX: u32 = 3;
 
-/// Requests that have timed out and of which a late answer is still of use, for each source.
+/// The maximum number of timed-out requests per source whose late responses are still accepted.
 const OVERDUE_MAX: usize = CHUNK_REQUESTS_MAX;
 
-/// What a source is asked for.
+/// The subject of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Asked {
     Entries { first: Index, last: Index },
@@ -31,27 +32,28 @@ pub(crate) enum Asked {
 #[derive(Clone, Copy, Debug)]
 struct Request {
     what: Asked,
-    /// `None` once it has passed: somebody else may be asked, but an answer is still taken.
+    /// The deadline, or `None` after it has passed. The request may then be sent to another source,
+    /// but a late response is still accepted.
     deadline: Option<Instant>,
 }
 
-/// What is known of one source.
+/// The known state of one source.
 #[derive(Debug)]
 pub(crate) struct Source {
     member: Member,
-    /// It has committed at least this much.
+    /// A lower bound of the source's commit index.
     commit: Index,
-    /// It no longer has what lies below.
+    /// The index below which the source has compacted its log.
     first_retained: Index,
-    /// It said that it has committed no more than this; not to be believed after the instant.
+    /// An upper bound of the source's commit index, and the time at which that bound expires.
     behind: Option<(Index, Instant)>,
-    /// The position of a snapshot that it said not to have.
+    /// The position of a snapshot that the source has reported as unavailable.
     lacks: Option<Position>,
-    /// It has sent what no honest source sends.
+    /// Whether the source has sent an invalid response.
     distrusted: bool,
-    /// Timeouts in a row.
+    /// The number of consecutive timeouts.
     failures: u32,
-    /// It has let a request time out, and is left alone until then.
+    /// The end of the backoff after a timeout.
     rests_until: Option<Instant>,
     requests: Vec<Request>,
 }
@@ -75,17 +77,17 @@ impl Source {
         !self.distrusted && self.rests_until.is_none()
     }
 
-    /// Whether it may have the committed entry at `index`, for all that is known.
+    /// Returns whether the source may have the committed entry at `index`.
     pub(crate) fn may_have(&self, index: Index) -> bool {
         self.first_retained <= index && self.behind.is_none_or(|(commit, _)| commit >= index)
     }
 
-    /// Whether it is known to have committed `index`.
+    /// Returns whether the source is known to have committed `index`.
     pub(crate) fn has_committed(&self, index: Index) -> bool {
         self.commit >= index
     }
 
-    /// Whether it may have the snapshot at `position`, for all that is known.
+    /// Returns whether the source may have the snapshot at `position`.
     pub(crate) fn may_have_snapshot(&self, position: Position) -> bool {
         self.lacks != Some(position)
     }
@@ -102,23 +104,23 @@ impl Source {
     }
 }
 
-/// The member that is to be asked.
+/// The result of selecting a source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pick {
-    /// This one.
+    /// Send the request to this source.
     Ask(PeerId),
-    /// Nobody yet: those who may have it have enough to do.
+    /// All sources that may have the data are busy.
     Wait,
-    /// Nobody: no one may have it.
+    /// No usable source may have the data.
     Nobody,
 }
 
-/// All sources, and what they are asked for.
+/// All sources and their pending requests.
 #[derive(Debug)]
 pub(crate) struct Sources {
     sources: BTreeMap<PeerId, Source>,
     leader: PeerId,
-    /// How long somebody is left alone who lacked something, or was too slow.
+    /// The base delay before retrying a source that lacked the data or timed out.
     pause: Duration,
     fetch_timeout: Duration,
     snapshot_request_timeout: Duration,
@@ -135,8 +137,8 @@ impl Sources {
         }
     }
 
-    /// Those that there are now. What was asked of one that is gone, or that has begun another incarnation, is no
-    /// longer waited for.
+    /// Replaces the set of sources. Requests to a source that has disconnected or has a new
+    /// incarnation are abandoned.
     pub(crate) fn set(&mut self, present: &[(Member, Index)], leader: PeerId) {
         self.leader = leader;
         self.sources
@@ -166,29 +168,30 @@ impl Sources {
         }
     }
 
-    /// Takes note that `peer` has committed no more than `commit`, and is to be asked for more later.
+    /// Records that `peer` has only committed up to `commit`, so later entries are requested from
+    /// it after a delay.
     pub(crate) fn note_behind(&mut self, now: Instant, peer: PeerId, commit: Index) {
         if let Some(source) = self.sources.get_mut(&peer) {
             source.behind = Some((commit, now + self.pause));
         }
     }
 
-    /// Takes note that `peer` does not have the snapshot at `position`.
+    /// Records that `peer` does not have the snapshot at `position`.
     pub(crate) fn note_lacking(&mut self, peer: PeerId, position: Position) {
         if let Some(source) = self.sources.get_mut(&peer) {
             source.lacks = Some(position);
         }
     }
 
-    /// Takes note that `peer` has the snapshot at `position`, though it may have lacked it when it was asked before:
-    /// it had not come so far yet.
+    /// Records that `peer` has the snapshot at `position`. It may have lacked that snapshot earlier
+    /// because it was lagging.
     pub(crate) fn note_holding(&mut self, peer: PeerId, position: Position) {
         if let Some(source) = self.sources.get_mut(&peer) {
             source.lacks = source.lacks.filter(|lacked| *lacked != position);
         }
     }
 
-    /// Asks `peer` for nothing any more: it has sent what no honest source sends.
+    /// Stops using `peer`, which has sent an invalid response.
     pub(crate) fn distrust(&mut self, peer: PeerId) {
         if let Some(source) = self.sources.get_mut(&peer) {
             source.distrusted = true;
@@ -196,19 +199,19 @@ impl Sources {
         }
     }
 
-    /// Whether somebody is left who may be asked, now or later.
+    /// Returns whether any source can be used now or later.
     pub(crate) fn is_any_trusted(&self) -> bool {
         self.sources.values().any(|source| !source.distrusted)
     }
 
-    /// Whether somebody who is trusted has said that the entry at `index` is no longer there.
+    /// Returns whether a trusted source has reported the entry at `index` as compacted.
     pub(crate) fn is_gone_somewhere(&self, index: Index) -> bool {
         self.sources
             .values()
             .any(|source| !source.distrusted && source.first_retained > index)
     }
 
-    /// Whether anybody is expected to answer such a request.
+    /// Returns whether a matching request is pending at any source.
     pub(crate) fn is_asked(&self, is_such: impl Fn(&Asked) -> bool) -> bool {
         self.sources
             .values()
@@ -216,22 +219,22 @@ impl Sources {
             .any(|request| is_such(&request.what))
     }
 
-    /// Whether `peer` is expected to answer this request.
+    /// Returns whether this request is pending at `peer`.
     pub(crate) fn is_asked_of(&self, peer: PeerId, what: &Asked) -> bool {
         self.sources
             .get(&peer)
             .is_some_and(|source| source.live().any(|request| request.what == *what))
     }
 
-    /// Whether `peer` is there, and was always honest.
+    /// Returns whether `peer` is a source that has never sent an invalid response.
     pub(crate) fn is_trusted(&self, peer: &PeerId) -> bool {
         self.sources
             .get(peer)
             .is_some_and(|source| !source.distrusted)
     }
 
-    /// Those who may be asked now for something that all have, and whether each has room for a request.
-    /// The leader is among them only where `leader` says so.
+    /// Returns the usable sources, and whether each has capacity for a request. Returns only the
+    /// leader if `leader` is set, and only the other sources otherwise.
     pub(crate) fn usable(&self, leader: bool) -> impl Iterator<Item = (PeerId, bool)> + '_ {
         self.sources
             .iter()
@@ -239,16 +242,17 @@ impl Sources {
             .map(|(peer, source)| (*peer, source.live().count() < REQUESTS_MAX))
     }
 
-    /// Whether one of those of which `may` holds will be asked sooner or later.
+    /// Returns whether a source that satisfies `may` can be used now or later.
     pub(crate) fn is_any_left(&self, may: impl Fn(PeerId, &Source) -> bool) -> bool {
         self.sources.iter().any(|(peer, source)| {
             !source.distrusted && source.failures < FAILURES_MAX && may(*peer, source)
         })
     }
 
-    /// Chooses among those of which `may` holds: the leader only where no other is left, and first those
-    /// of which `prefer` holds, that answer, and that have little to do. None is asked that has `most`
-    /// requests already.
+    /// Selects a source that satisfies `may` and has fewer than `most` pending requests.
+    ///
+    /// The leader is the last resort. Other sources are ranked by their timeouts, then by `prefer`,
+    /// and then by their load.
     pub(crate) fn pick(
         &self,
         most: usize,
@@ -282,7 +286,7 @@ impl Sources {
         }
     }
 
-    /// Takes note that `peer` is being asked.
+    /// Records a request to `peer`.
     pub(crate) fn ask(&mut self, now: Instant, peer: PeerId, what: Asked) {
         let timeout = match what {
             Asked::Entries { .. } => self.fetch_timeout,
@@ -292,7 +296,7 @@ impl Sources {
             return;
         };
         source.requests.retain(|request| request.what != what);
-        // A source that was too slow is given more time.
+        // The timeout grows for a source that has timed out before.
         let patience = Backoff::exponential(timeout, timeout * 4).nth(source.failures);
         source.requests.push(Request {
             what,
@@ -300,8 +304,8 @@ impl Sources {
         });
     }
 
-    /// What of the kind that `is_such` names `peer` was asked for, now that it has answered. `None`: it was
-    /// not asked, or has answered before.
+    /// Completes and returns the matching request to `peer`. Returns `None` if the response is
+    /// unsolicited or a duplicate.
     pub(crate) fn answered(
         &mut self,
         peer: PeerId,
@@ -321,7 +325,7 @@ impl Sources {
         Some(request.what)
     }
 
-    /// Takes note of what has timed out, and of rests that are over.
+    /// Expires requests and backoffs.
     pub(crate) fn expire(&mut self, now: Instant) {
         let pause = self.pause;
         for source in self.sources.values_mut() {
@@ -349,7 +353,7 @@ impl Sources {
         }
     }
 
-    /// When [`expire`](Self::expire) has something to do.
+    /// Returns when [`expire`](Self::expire) must be called.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         self.sources
             .values()

@@ -1,4 +1,4 @@
-//! A snapshot on its way: first the manifests, then the chunks of one of them.
+//! Downloads a snapshot by collecting manifests and then fetching the chunks of one of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,57 +9,56 @@ use smalti_base::time::Instant;
 use super::sources::{Asked, CHUNK_REQUESTS_MAX, Pick, Sources};
 use crate::{Generation, Index, Manifest, Position, Snapshot, chunk_digest};
 
-/// The most chunks of a snapshot.
+/// The maximum number of chunks in a snapshot.
 pub(crate) const CHUNKS_MAX: usize = 65_536;
 
-/// The longest chunk, in bytes. Most are much shorter, but a state machine need not cut within one value,
-/// which may be as long as a command.
+/// The maximum size of a chunk in bytes. Most chunks are much smaller, but a state machine need not
+/// split a value, which may be as large as a command.
 pub(crate) const CHUNK_LEN_MAX: usize = 16 << 20;
 
-/// No log comes so far: a snapshot that lies above is none of an honest source, and indexes that are counted
-/// up from one below never overflow.
+/// The maximum valid snapshot index. No log reaches it, and counting up from it cannot overflow.
 const INDEX_MAX: Index = Index(u64::MAX / 2);
 
 #[derive(Debug)]
 enum Stage {
-    /// None is fetched.
+    /// No download is in progress.
     Idle,
-    /// Manifests are awaited.
+    /// Manifests have been requested.
     Choosing {
-        /// All that have come, and who has none that is of use.
+        /// The responses so far. `None` marks a peer without a useful snapshot.
         answers: BTreeMap<PeerId, Option<Manifest>>,
-        /// Others than the leader are not waited for after this instant; `None` once it has passed.
+        /// The deadline for sources other than the leader, or `None` after it has passed.
         until: Option<Instant>,
     },
-    /// Chunks are awaited.
+    /// Chunks are being fetched.
     Chunks {
         manifest: Manifest,
-        /// The peers that have given this manifest.
+        /// The peers that have sent this manifest.
         holders: BTreeSet<PeerId>,
-        /// All chunks before this one have come.
+        /// The first chunk that has not been received.
         next: u32,
     },
-    /// Nobody had a snapshot, or it was lost on the way: to be tried again at this instant.
+    /// No source had a snapshot, or it became unavailable. The download is retried at this time.
     Resting(Instant),
 }
 
-/// How it goes on.
+/// The progress of a download.
 #[derive(Debug, PartialEq, Eq)]
 #[expect(clippy::large_enum_variant, reason = "the value is never stored")]
 pub(crate) enum Step {
-    /// Answers are awaited.
+    /// The download is not complete.
     Wait,
-    /// It has all chunks.
+    /// All chunks have been received.
     Complete(Snapshot),
 }
 
-/// The way of one snapshot after the other, until one is complete.
+/// A snapshot download, which tries successive snapshots until one completes.
 #[derive(Debug)]
 pub(crate) struct Transfer {
-    /// Whether equal states have equal chunks everywhere.
+    /// Whether equal states encode to equal chunks on every member.
     is_canonical: bool,
     stage: Stage,
-    /// Chunks that a manifest has named. Those that the next one names as well are not fetched again.
+    /// The verified chunks. They are reused if the next manifest lists them too.
     stock: BTreeMap<Digest, Bytes>,
 }
 
@@ -76,7 +75,7 @@ impl Transfer {
         matches!(self.stage, Stage::Idle)
     }
 
-    /// Begins by asking for manifests.
+    /// Starts the download by requesting manifests.
     pub(crate) fn begin(&mut self, until: Instant) {
         self.stage = Stage::Choosing {
             answers: BTreeMap::new(),
@@ -84,8 +83,8 @@ impl Transfer {
         };
     }
 
-    /// Ends a rest or a wait. After a rest it is for the caller to begin anew, if a snapshot is still
-    /// needed.
+    /// Expires a backoff or the wait for manifests. After a backoff, the caller must restart the
+    /// download if it still needs a snapshot.
     pub(crate) fn expire(&mut self, now: Instant) {
         match &mut self.stage {
             Stage::Resting(until) if *until <= now => self.stage = Stage::Idle,
@@ -94,7 +93,7 @@ impl Transfer {
         }
     }
 
-    /// When [`expire`](Self::expire) has something to do.
+    /// Returns when [`expire`](Self::expire) must be called.
     pub(crate) const fn deadline(&self) -> Option<Instant> {
         match self.stage {
             Stage::Resting(until) => Some(until),
@@ -103,10 +102,11 @@ impl Transfer {
         }
     }
 
-    /// Takes the manifest that `from` was asked for; `have` is what a snapshot must go beyond.
+    /// Handles the manifest that was requested from `from`. Only snapshots above `have` are useful.
     ///
     /// # Errors
-    /// Where no honest source sends such a manifest.
+    ///
+    /// Fails if the manifest is invalid.
     pub(crate) fn manifest(
         &mut self,
         from: PeerId,
@@ -127,10 +127,11 @@ impl Transfer {
         Ok(())
     }
 
-    /// Takes a chunk that its source was asked for.
+    /// Handles a requested chunk.
     ///
     /// # Errors
-    /// Where it is not the one that the manifest names.
+    ///
+    /// Fails if the chunk is too large or does not match its digest in the manifest.
     pub(crate) fn chunk(
         &mut self,
         position: Position,
@@ -151,8 +152,8 @@ impl Transfer {
         Ok(())
     }
 
-    /// Asks for what is lacking next; `asked` is told of each request. A snapshot that does not go beyond
-    /// `have` is given up.
+    /// Requests the missing data, calling `asked` for each request. Abandons a snapshot that is not
+    /// above `have`.
     pub(crate) fn pump(
         &mut self,
         now: Instant,
@@ -215,7 +216,8 @@ impl Transfer {
             sources.ask(now, peer, what);
             asked(peer, what);
         }
-        // A source that only might have it, since its state has the same bytes, is no reason to wait.
+        // Only sources that have sent the manifest are worth waiting for. Others merely might have
+        // identical chunks.
         let is_any_left = sources.is_any_left(|peer, source| {
             holders.contains(&peer) && source.may_have_snapshot(position)
         });
@@ -240,7 +242,8 @@ impl Transfer {
     }
 }
 
-/// Asks all others, and then the leader, for their manifests; the next stage, once it is clear.
+/// Requests manifests from the followers and then from the leader. Returns the next stage once it
+/// is decided.
 fn choose(
     now: Instant,
     answers: &BTreeMap<PeerId, Option<Manifest>>,
@@ -286,7 +289,7 @@ fn choose(
     Some(Stage::Resting(now + sources.pause()))
 }
 
-/// A source has sent what no honest source sends.
+/// The error for a response that no honest source would send.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Dishonest;
 

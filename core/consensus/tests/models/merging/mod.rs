@@ -1,50 +1,53 @@
-//! How generations of one group that formed apart become one.
+//! The merge of generations of one group that were created independently.
 //!
-//! # The rules
+//! # Rules
 //!
 //! A generation *loses* to another if the other has all of its writes and more. If neither or both
 //! have all writes of the other, the epoch decides, then whether a generation is established, and
 //! then its age. The model uses the generation's number for its age. All generations are in memory.
 //! The `conflicts` model covers durable ones.
 //!
-//! 1. A leader that has heard of a winning generation appends `Sealed`. The entry has no effect
-//!    unless its own generation loses *at that position*.
+//! 1. A leader that learns of a winning generation appends `Sealed`. The entry has no effect unless
+//!    the leader's generation loses *at that position*.
 //! 2. After an effective `Sealed`, commands and `Established` have no effect.
-//! 3. If the other generation does not answer, or is sealed itself, the leader appends `Reopened`.
-//!    Behind it the generation takes commands again.
-//! 4. A member that knows of a committed seal goes over. Before it leaves, it needs the state of an
-//!    unsealed member of any other generation. Its own generation, as of the seal, must lose to
-//!    that state. The member is then a learner of the other generation.
-//! 5. A member whose log has a `Reopened` behind the seal stays, whether the entry is committed or
-//!    not. There is one exception: so many voters have left by that seal, or by an earlier one,
-//!    that the others are no majority. Then the entry was not committed, and the member may leave.
-//! 6. Members that have gone over tell the others of the seal by which they left.
+//! 3. If the other generation does not respond, or is sealed itself, the leader appends `Reopened`.
+//!    After that entry, the generation accepts commands again.
+//! 4. A member that knows of a committed seal switches generation. Before it leaves, it must fetch
+//!    the state of an unsealed member of any other generation. Its own generation, as of the seal,
+//!    must lose to that state. The member then becomes a learner of the other generation.
+//! 5. A member whose log has a `Reopened` after the seal stays, whether or not that entry is
+//!    committed. The exception is that so many voters have left under that seal, or an earlier one,
+//!    that the remaining voters are not a majority. The entry cannot have committed in that case,
+//!    so the member may leave.
+//! 6. Members that have switched notify the other members of the seal under which they left.
 //!
-//! # What is modelled
+//! # Scope of the model
 //!
-//! - A log is what was committed. An entry is committed by any smallest majority of the voters; the
-//!   others get it later, or never. Members hear later that an entry is committed. An entry that is
-//!   lost with its leader is a step that does not happen. `Reopened` is accepted by one voter at a
-//!   time, as rule 5 is about members that have accepted it.
-//! - Any step may be delayed for ever. This covers lost messages, slow nodes and partitions.
-//! - A leader may have heard any summary that a generation has ever had. The model takes the newest
-//!   one: a seal that is valid with an older one is valid with it too.
-//! - Members die for good. An operator may make a new generation of what one member has applied, if
-//!   its own has lost its majority. The others that are left there follow.
-//! - Members are interchangeable, and places in a log that nobody refers to are forgotten. So the
-//!   number of seals and reopenings has no limit, but for those on old news.
+//! - A log contains only committed entries. Any minimal majority of the voters can commit an entry,
+//!   and the other members receive it later or never. Members learn of the commit later. An entry
+//!   that is lost with its leader is a step that does not happen. `Reopened` is accepted by one
+//!   voter at a time, because rule 5 concerns the members that have accepted it.
+//! - Any step may be delayed indefinitely. This covers lost messages, slow nodes and partitions.
+//! - A leader may act on any summary that a generation has ever had. The model uses the newest
+//!   summary, because a seal that is valid for an older summary is also valid for the newest.
+//! - Members fail permanently. If a generation has lost its majority, an operator may recover a new
+//!   generation from the applied state of one member. The other surviving members follow.
+//! - Members are interchangeable, and unreferenced log positions are dropped. The number of seals
+//!   and reopenings is therefore unbounded, except for those that are based on stale information.
 //!
-//! Not modelled: elections, restarts with a disk, the removal of voters, and clients. Taking the
-//! state and leaving are one step, so a member must check rules 4 and 5 at the moment it leaves.
+//! Elections, restarts with a disk, the removal of voters, and clients are not modelled. Fetching
+//! the state and leaving are one step, so a member must check rules 4 and 5 at the moment it
+//! leaves.
 //!
-//! # What holds
+//! # Properties
 //!
-//! Without recoveries: seals lead to winning generations only, so that they never form a circle and
-//! one generation is open. One death loses the state of one generation at most. An open generation
-//! has its commands on a majority. With recoveries a circle can form, and `Reopened` opens it.
+//! Without recoveries, seals point only to winning generations, so they never form a cycle and one
+//! generation is always open. Each failure loses the state of at most one generation. The commands
+//! of an open generation are stored on a majority. With recoveries, a cycle can form, and
+//! `Reopened` breaks it.
 //!
-//! Fair steps lead from every state to one open generation with all living members, or to a state
-//! that [waits for an operator](Merging::waits_for_operator) because too many voters have died.
+//! From every state, fair steps lead to one open generation with all live members, or to a state
+//! that [waits for an operator](Merging::waits_for_operator) because too many voters have failed.
 
 mod state;
 mod steps;
@@ -56,7 +59,7 @@ use self::state::{Member, State};
 use self::steps::Steps;
 use crate::search::Model;
 
-/// How often each thing may happen in a run.
+/// The maximum number of events of each kind in a run.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, PartialEq)]
 struct Bounds {
     commands: u8,
@@ -65,46 +68,46 @@ struct Bounds {
     promotions: u8,
     /// Generations that become established.
     establishments: u8,
-    /// Entries on old news: a seal into a generation that has lost its majority or is sealed by
-    /// now, or a reopening although the other generation can be reached.
+    /// Entries that are based on stale information: a seal into a generation that has since lost
+    /// its majority or been sealed, or a reopening although the other generation is reachable.
     old_news: u8,
-    /// New generations that an operator makes.
+    /// Generations that an operator recovers.
     recoveries: u8,
 }
 
-/// The rules of the protocol, or all but one.
+/// The rules of the protocol, optionally with one rule omitted.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Rules {
     All,
-    /// Not 1: a seal is valid if the generation lost at any earlier place, such as the last that
-    /// the leader had applied.
+    /// Omits rule 1: a seal is valid if the generation lost at any earlier position, such as the
+    /// leader's applied index.
     SealJudgedByLeader,
-    /// Not 2: a sealed generation can become established.
+    /// Omits rule 2: a sealed generation can become established.
     EstablishedBehindSeal,
-    /// Not 3.
+    /// Omits rule 3.
     NoReopening,
-    /// Not 4: a member leaves first and takes the state later.
+    /// Omits rule 4: a member leaves first and fetches the state later.
     NoStateInHand,
-    /// Not 4: a member takes any state, however old.
+    /// Omits rule 4: a member accepts any state, however old.
     AnyStateInHand,
-    /// Not 4: a member goes over to the generation that the seal names, and to no other.
+    /// Omits rule 4: a member switches only to the generation that the seal names.
     NamedTargetOnly,
-    /// Not 5: a member leaves although its log has a `Reopened` behind the seal.
+    /// Omits rule 5: a member leaves although its log has a `Reopened` after the seal.
     LeavesBehindReopening,
-    /// Not 5: there is no exception.
+    /// Omits the exception to rule 5.
     StaysBehindReopening,
-    /// Not 6.
+    /// Omits rule 6.
     NobodyTells,
 }
 
 struct Merging {
-    /// Voters of each generation at the start.
+    /// The initial number of voters of each generation.
     voters: &'static [u8],
     bounds: Bounds,
     rules: Rules,
 }
 
-/// What happens, and in which generation.
+/// A step, with the generation in which it happens.
 #[derive(Clone, Copy)]
 enum Action {
     Command(u8),
@@ -128,16 +131,16 @@ impl fmt::Debug for Action {
             Self::Seal { generation, into } => write!(f, "{generation} is sealed into {into}"),
             Self::Promote(id) => write!(f, "a learner of {id} becomes a voter"),
             Self::Establish(id) => write!(f, "{id} becomes established"),
-            Self::CatchUp(id) => write!(f, "a member of {id} gets all entries"),
-            Self::Apply(id) => write!(f, "a member of {id} hears that its entries are committed"),
+            Self::CatchUp(id) => write!(f, "a member of {id} catches up"),
+            Self::Apply(id) => write!(f, "a member of {id} learns that its entries are committed"),
             Self::AcceptReopening(id) => write!(f, "a voter of {id} accepts a reopening"),
             Self::LoseReopening(id) => write!(f, "a new leader of {id} lacks the reopening"),
             Self::GoOver { generation, into } => {
-                write!(f, "a member of {generation} goes over to {into}")
+                write!(f, "a member of {generation} switches to {into}")
             }
-            Self::Die(id) => write!(f, "a member of {id} dies"),
+            Self::Die(id) => write!(f, "a member of {id} fails"),
             Self::Recover(id) => {
-                write!(f, "an operator makes a new generation of a member of {id}")
+                write!(f, "an operator recovers a new generation from a member of {id}")
             }
             Self::Follow { generation, into } => {
                 write!(f, "a member of {generation} follows the recovery to {into}")
@@ -165,7 +168,7 @@ impl Model for Merging {
             }
         }
         for (number, member) in state.members.iter().enumerate() {
-            // What one can do, its equal can.
+            // Identical members have the same steps, so one of them suffices.
             if !member.is_alive() || number > 0 && state.members[number - 1] == *member {
                 continue;
             }
@@ -177,12 +180,13 @@ impl Model for Merging {
     }
 
     fn broken_by(&self, state: &State) -> Option<&'static str> {
-        // An operator may give up anything.
+        // A forced recovery may discard anything.
         if self.bounds.recoveries > 0 {
             return None;
         }
         let deaths = self.bounds.deaths - state.left.deaths;
-        // This is why one is open. Variants are to show what goes wrong when it does not hold.
+        // This invariant implies that one generation is open. The variants skip it, so that they
+        // show the consequence of violating it.
         if self.rules == Rules::All && !is_sealed_upwards(state) {
             return Some(SEALED_UPWARDS);
         }
@@ -202,7 +206,7 @@ impl Model for Merging {
 
 const SEALED_UPWARDS: &str = "seals lead to winning generations";
 const ONE_IS_OPEN: &str = "one generation is open";
-const STATE_IS_KEPT: &str = "a death loses the state of one generation at most";
+const STATE_IS_KEPT: &str = "each failure loses the state of at most one generation";
 const MAJORITY_HOLDS: &str = "a majority of an open generation has its commands";
 
 fn is_sealed_upwards(state: &State) -> bool {
@@ -217,7 +221,8 @@ fn is_one_open(state: &State) -> bool {
     generations.any(|id| state.log(id).newest().sealed.is_none())
 }
 
-/// Whether at most `deaths` generations are lost: they had more than any living member has.
+/// Returns whether at most `deaths` generations are lost. A generation is lost if it outranks the
+/// state of every live member.
 fn is_state_kept(state: &State, deaths: u8) -> bool {
     let kept = state
         .living()
@@ -231,8 +236,8 @@ fn is_state_kept(state: &State, deaths: u8) -> bool {
     lost.count() <= deaths.into()
 }
 
-/// Whether majorities have all that open generations have committed, if members that have died
-/// count.
+/// Returns whether a majority of each open generation, counting failed members, has all committed
+/// entries.
 fn is_held_by_majorities(state: &State, deaths: u8) -> bool {
     state.generations().all(|id| {
         let log = state.log(id);
@@ -242,7 +247,7 @@ fn is_held_by_majorities(state: &State, deaths: u8) -> bool {
     })
 }
 
-/// Whether all living members are in one open generation.
+/// Returns whether all live members are in one open generation.
 fn is_merged(state: &State) -> bool {
     let mut generations = state.living().map(|member| member.generation);
     let Some(first) = generations.next() else {
@@ -252,8 +257,8 @@ fn is_merged(state: &State) -> bool {
 }
 
 impl Merging {
-    /// Whether too many voters have died. Each living member is in the only open generation, or in
-    /// one that has lost its majority and that the member has no way out of.
+    /// Returns whether too many voters have failed. Each live member is either in the only open
+    /// generation, or in a generation that has lost its majority and that the member cannot leave.
     fn waits_for_operator(&self, state: &State) -> bool {
         let with_majority = state.generations().filter(|&id| state.has_majority(id));
         state.left.deaths < self.bounds.deaths

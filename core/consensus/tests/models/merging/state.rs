@@ -1,34 +1,34 @@
-//! What the model knows of the generations and of their members.
+//! The model's state: generations and their members.
 
 use std::fmt;
 
 use super::Bounds;
 
-/// Generations at most, with those that a recovery has begun.
+/// The maximum number of generations, including recovered ones.
 pub(super) const GENERATIONS: usize = 3;
 
-/// Members at most.
+/// The maximum number of members.
 const MEMBERS: usize = 6;
 
-/// Places of a log that are kept at once, at most.
+/// The maximum number of positions that a log retains.
 const PLACES: usize = 12;
 
-/// The generation of a member that is dead.
+/// The generation of a failed member.
 const NOWHERE: u8 = u8::MAX;
 
 /// Whether the generation has writes, whether it is established, and its number. Without
 /// recoveries, a generation loses to exactly those with a greater rank.
 pub(super) type Rank = (bool, bool, u8);
 
-/// What a generation's log says, read up to one place.
+/// The state of a generation at one position of its log.
 #[derive(Clone, Copy, Default, Eq, Hash, PartialEq)]
 pub(super) struct Place {
     pub(super) established: bool,
-    /// The commands in its own log.
+    /// The number of commands in the generation's own log.
     pub(super) commands: u8,
-    /// Voters that it has there, with those that have died or gone over since.
+    /// The number of voters, including those that have since failed or switched.
     pub(super) voters: u8,
-    /// The generation that it is sealed into.
+    /// The target of the seal, if the generation is sealed.
     pub(super) sealed: Option<u8>,
 }
 
@@ -38,16 +38,16 @@ impl Place {
     }
 }
 
-/// The committed log of a generation. It keeps the first place, the last one and those that members
-/// refer to.
+/// The committed log of a generation. It retains the first position, the last position, and the
+/// positions that members refer to.
 #[derive(Clone, Copy, Default, Eq, Hash, PartialEq)]
 pub(super) struct Log {
     places: [Place; PLACES],
-    /// The last place; 0 if there is no such generation.
+    /// The last position, or 0 if the generation does not exist.
     pub(super) last: u8,
-    /// The generation that had lost its majority, and from which a recovery made this one.
+    /// The generation that had lost its majority, from which this one was recovered.
     pub(super) recovered_from: Option<u8>,
-    /// The number of commands that it has inherited from that generation.
+    /// The number of commands inherited from that generation.
     pub(super) inherited: u8,
 }
 
@@ -79,7 +79,7 @@ impl Log {
         self.places[self.last as usize] = place;
     }
 
-    /// Adds an open place between two sealed ones to the set `used`, if the log has been reopened
+    /// Adds an open position between two sealed ones to the set `used`, if the log was reopened
     /// between them.
     fn separate_seals(&self, mut used: u32) -> u32 {
         let mut after_seal = false;
@@ -99,7 +99,7 @@ impl Log {
         used
     }
 
-    /// Forgets all places that are not in `used`. Returns the new number of each.
+    /// Drops all positions that are not in `used`. Returns the new number of each position.
     fn keep(&mut self, used: u32) -> [u8; PLACES] {
         let mut numbers = [0; PLACES];
         let mut kept = Self {
@@ -118,24 +118,24 @@ impl Log {
     }
 }
 
-/// How a member has left a generation.
+/// The record of a member's departure from a generation.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub(super) struct Departure {
-    /// The place of the seal; 0 if the member has not left by one.
+    /// The position of the seal, or 0 if the member has not left under a seal.
     pub(super) seal: u8,
-    /// Whether a run of the member that was a voter there has ended so.
+    /// Whether the member has ever left that generation as a voter.
     pub(super) voted: bool,
 }
 
 #[derive(Clone, Copy, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub(super) struct Member {
     pub(super) generation: u8,
-    /// The last place that it has in its log.
+    /// The last position in the member's log.
     pub(super) accepted: u8,
-    /// The last place that it knows to be committed, and has applied.
+    /// The last position that the member knows to be committed, and has applied.
     pub(super) applied: u8,
     pub(super) votes: bool,
-    /// Whether its log ends with a `Reopened` that is not committed.
+    /// Whether the member's log ends with an uncommitted `Reopened`.
     pub(super) reopens: bool,
     pub(super) departures: [Departure; GENERATIONS],
 }
@@ -157,7 +157,7 @@ impl Member {
         self.generation != NOWHERE
     }
 
-    /// Makes it a member of `generation` that has applied the log up to `place`.
+    /// Moves the member to `generation`, with the log applied up to `place`.
     pub(super) fn enter(&mut self, generation: u8, place: u8, votes: bool) {
         *self = Self {
             generation,
@@ -173,14 +173,14 @@ impl Member {
 #[derive(Clone, Copy, Eq, Hash, PartialEq)]
 pub(super) struct State {
     pub(super) logs: [Log; GENERATIONS],
-    /// In order, as they are interchangeable.
+    /// The members, which are sorted because they are interchangeable.
     pub(super) members: [Member; MEMBERS],
-    /// What may still happen.
+    /// The remaining budget of events.
     pub(super) left: Bounds,
 }
 
 impl State {
-    /// Generations that formed apart, with so many voters each.
+    /// Creates independent generations with the given numbers of voters.
     pub(super) fn new(voters: &[u8], left: Bounds) -> Self {
         let mut members = [Member::DEAD; MEMBERS];
         let mut logs = [Log::default(); GENERATIONS];
@@ -228,7 +228,7 @@ impl State {
         self.rank(generation, self.log(generation).last)
     }
 
-    /// Returns how many commands of each generation a generation has at a place.
+    /// Returns how many commands of each generation a generation has at a log position.
     fn writes(&self, (generation, place): (u8, u8)) -> [u8; GENERATIONS] {
         let (log, mut writes) = (self.log(generation), [0; GENERATIONS]);
         writes[generation as usize] = log.at(place).commands;
@@ -238,7 +238,7 @@ impl State {
         writes
     }
 
-    /// Returns whether one generation loses to another, each at a place of its log.
+    /// Returns whether one generation loses to another, each at a position of its log.
     pub(super) fn loses(&self, ours: (u8, u8), theirs: (u8, u8)) -> bool {
         let includes = |one, other| {
             let mut pairs = self.writes(one).into_iter().zip(self.writes(other));
@@ -261,13 +261,13 @@ impl State {
         voters.count() >= self.log(generation).majority()
     }
 
-    /// Whether `generation` takes commands.
+    /// Returns whether `generation` accepts commands.
     pub(super) fn is_open(&self, generation: u8) -> bool {
         self.has_majority(generation) && self.log(generation).newest().sealed.is_none()
     }
 
-    /// Commits an entry that the members in the set `quorum` have accepted. A `Reopened` that was
-    /// not committed is lost.
+    /// Commits an entry that the members in the set `quorum` have accepted. An uncommitted
+    /// `Reopened` is lost.
     pub(super) fn commit(&mut self, generation: u8, quorum: u32, place: Place) {
         let log = &mut self.logs[generation as usize];
         log.push(place);
@@ -278,7 +278,7 @@ impl State {
             member.reopens = false;
             if quorum >> number & 1 == 1 {
                 member.accepted = log.last;
-                // A leader without followers knows at once.
+                // A sole voter learns of the commit immediately.
                 if quorum.count_ones() == 1 {
                     member.applied = log.last;
                 }
@@ -286,7 +286,7 @@ impl State {
         }
     }
 
-    /// The same for all states between which no later step can tell a difference.
+    /// Returns the canonical form, which is equal for states that no later step can distinguish.
     pub(super) fn canonical(mut self) -> Self {
         for id in 0..GENERATIONS {
             if self.logs[id].last > 0 {

@@ -4,13 +4,13 @@ use super::state::{Departure, Log, Member, Place, State};
 use super::{Action, Merging, Rules};
 use crate::search::Step;
 
-/// Where a member can go.
+/// A generation to which a member can switch.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) struct WayOut {
     into: u8,
-    /// The place there whose state it takes.
+    /// The position in the target's log whose state the member fetches.
     place: u8,
-    /// The place of the seal by which it leaves; `None` if it follows a recovery.
+    /// The position of the seal under which the member leaves, or `None` if it follows a recovery.
     seal: Option<u8>,
 }
 
@@ -22,8 +22,8 @@ fn add(steps: &mut Steps, action: Action, next: State, fair: bool) {
 }
 
 impl Merging {
-    /// The states after an entry was committed: one for each of the smallest majorities. The
-    /// members in the set `others` accept it too.
+    /// Returns the states after committing an entry, one for each minimal majority. The members in
+    /// the set `others` also accept the entry.
     fn commits(
         &self,
         state: &State,
@@ -61,7 +61,7 @@ impl Merging {
         }
     }
 
-    /// The generation can be sealed into each one to which it loses.
+    /// Adds a step that seals the generation into each generation to which it loses.
     pub(super) fn seal(&self, state: &State, generation: u8, steps: &mut Steps) {
         let log = state.log(generation);
         if log.newest().sealed.is_some() {
@@ -150,7 +150,8 @@ impl Merging {
         }
     }
 
-    /// A leader that has applied the seal begins with it, the others follow.
+    /// Adds the step in which a voter accepts `Reopened`. A leader that has applied the seal
+    /// accepts the entry first, and the other voters follow.
     pub(super) fn accept_reopening(&self, state: &State, number: usize, steps: &mut Steps) {
         let member = state.members[number];
         let generation = member.generation;
@@ -250,8 +251,8 @@ impl Merging {
         ways
     }
 
-    /// The places of the seals by which `member` may leave. It has applied them, or was told of
-    /// them by members that have left by them.
+    /// Returns the positions of the seals under which `member` may leave. The member has applied
+    /// these seals, or has learned of them from members that left under them.
     fn seals_known_to(&self, state: &State, member: &Member) -> Vec<u8> {
         let id = member.generation as usize;
         let log = &state.logs[id];
@@ -266,8 +267,8 @@ impl Merging {
         seals.retain(|&seal| {
             let reopened = |place| log.at(place).sealed.is_none();
             let is_last = !member.reopens && !(seal..=member.accepted).any(reopened);
-            // Voters that have left by the seal have not accepted a reopening behind it. The member
-            // knows the voters that would have had to: they are in its own log.
+            // Voters that left under the seal have not accepted a later reopening. The member knows
+            // the required voters from its own log.
             let has_left = |other: &&Member| {
                 let departure = other.departures[id];
                 departure.voted && departure.seal <= seal
@@ -284,7 +285,8 @@ impl Merging {
         seals
     }
 
-    /// The member dies, or an operator makes a new generation of what it has.
+    /// Adds the steps in which the member fails, or an operator recovers a new generation from its
+    /// state.
     pub(super) fn fail(&self, state: &State, number: usize, steps: &mut Steps) {
         let member = state.members[number];
         let generation = member.generation;

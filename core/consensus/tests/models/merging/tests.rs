@@ -1,12 +1,12 @@
-//! What the search finds with all rules, and without each of them.
+//! Checks the model with all rules, and with each rule omitted.
 
 use super::*;
 use crate::search::{Model, Report, Step, search};
 
 const STATES_MAX: usize = 20_000_000;
 
-/// Voters of each generation at the start. Commands, deaths, promotions, establishments, entries on
-/// old news and recoveries, at most.
+/// The initial number of voters of each generation, and the maximum numbers of commands, failures,
+/// promotions, establishments, stale entries and recoveries.
 type Run = (&'static [u8], [u8; 6]);
 
 const SMALL: [Run; 5] = [
@@ -69,7 +69,7 @@ fn generations_become_one() {
     }
 }
 
-/// The rule that does not hold under `rules`.
+/// Returns the property that is violated under `rules`.
 fn broken(run: Run, rules: Rules) -> &'static str {
     let report = check(run, rules);
     report.broken.map_or("nothing", |broken| broken.rule)
@@ -105,7 +105,7 @@ fn a_voter_that_leaves_behind_a_reopening_can_leave_with_new_commands() {
     assert_eq!(broken(run, Rules::LeavesBehindReopening), MAJORITY_HOLDS);
 }
 
-/// Whether members can wait for ever under `rules`.
+/// Returns whether members can wait forever under `rules`.
 fn gets_stuck(run: Run, rules: Rules) -> bool {
     let report = check(run, rules);
     report.complete && report.stuck > 0
@@ -135,7 +135,7 @@ fn a_member_that_waits_for_a_sealed_target_is_left_alone() {
     assert!(gets_stuck(run, Rules::NamedTargetOnly));
 }
 
-/// Merging with recoveries, where a circle of seals counts as a broken rule.
+/// The model with recoveries, in which a cycle of seals counts as a violation.
 struct WithoutCircle(Merging);
 
 impl Model for WithoutCircle {
@@ -150,7 +150,8 @@ impl Model for WithoutCircle {
         self.0.steps(state, steps);
     }
 
-    /// A generation is sealed into one that is sealed into what the first was recovered from.
+    /// Detects a recovered generation whose seal target is sealed into the recovered generation's
+    /// parent.
     fn broken_by(&self, state: &State) -> Option<&'static str> {
         let target = |id| state.log(id).newest().sealed;
         let mut generations = state.generations();
@@ -158,7 +159,7 @@ impl Model for WithoutCircle {
             let former = state.log(id).recovered_from;
             former.is_some() && target(id).and_then(target) == former
         });
-        has_circle.then_some("there is no circle")
+        has_circle.then_some("seals form no cycle")
     }
 
     fn is_goal(&self, state: &State) -> bool {
@@ -166,7 +167,7 @@ impl Model for WithoutCircle {
     }
 }
 
-/// [`SMALL`] has the same run, in which no state is stuck.
+/// [`SMALL`] contains the same run with all rules, in which no state is stuck.
 #[test]
 fn a_recovery_can_close_a_circle_that_only_a_reopening_opens() {
     let run: Run = (&[2, 2], [2, 1, 0, 0, 1, 1]);

@@ -103,7 +103,7 @@ impl Hooks<List> for Trace {
                 (Detail::Events, format!("read {read} fails: {error}"))
             }
             Output::Overstepped(peer) => {
-                (Detail::Events, format!("shuts {} out", name(node_of(peer))))
+                (Detail::Events, format!("rejects {}", name(node_of(peer))))
             }
             Output::Stopped(reason) => (Detail::Events, format!("stops: {reason:?}")),
         };

@@ -8,7 +8,7 @@ use crate::names::name;
 use crate::show::{KINDS, kind};
 use crate::words::{number, value};
 
-/// Which messages are meant; what is not said may be anything.
+/// A message filter. A field that is `None` matches any value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Pattern {
     from: Option<usize>,
@@ -28,7 +28,8 @@ impl Pattern {
 }
 
 impl Interpreter {
-    /// What the words say of messages: `n1->n2 append`, `n1` for all from or to it, `n1 n2` for both ways.
+    /// Parses message filters. `n1->n2 append` matches appends from `n1` to `n2`, `n1` matches all
+    /// messages from or to `n1`, and `n1 n2` matches both directions between the two.
     pub(super) fn patterns(words: &[&str]) -> Result<Vec<Pattern>, String> {
         let mut kinds = Vec::new();
         let mut pairs = Vec::new();
@@ -82,8 +83,8 @@ impl Interpreter {
         Ok(())
     }
 
-    /// Delivers, drops or duplicates what is on its way now and fits: all of it, the first `count`, or the
-    /// `last`.
+    /// Delivers, drops or duplicates the matching in-flight messages. `count=N` selects the first
+    /// `N`, and `last` selects the last one.
     pub(super) fn deliver_some(&mut self, name: &str, words: &[&str]) -> Carried {
         let count = value(words, "count")?.unwrap_or(usize::MAX);
         let takes_last = words.contains(&"last");
@@ -185,6 +186,6 @@ impl Interpreter {
             let is_partitioned = self.cut.iter().any(|it| it.fits(&sent));
             self.deliver(sent, is_partitioned);
         }
-        Err("messages are exchanged without end".to_owned())
+        Err("livelock: messages keep being exchanged".to_owned())
     }
 }

@@ -1,24 +1,24 @@
-//! What speaks against a producer, where there are more than a consumer wants.
+//! The costs by which a consumer with a producer limit ranks its producers.
 
 use std::cmp::Ordering;
 
 use smalti_base::time::Duration;
 
-/// A round-trip time counts as lower only where it is lower by this part of itself,
+/// An RTT must be lower by at least its own value divided by this number to justify a switch.
 const RTT_MARGIN_PART: u32 = 4;
-/// and by no less than this: what lies below varies by itself.
+/// The minimum RTT difference that justifies a switch. Smaller differences are jitter.
 const RTT_MARGIN_MIN: Duration = Duration::from_millis(2);
 
-/// What speaks against a producer, the most important first. A producer of lower cost is preferred.
+/// The cost of a producer, with the most significant component first. Lower costs are preferred.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cost(pub Vec<Part>);
 
-/// One of the things that speak against a producer.
+/// One component of a [`Cost`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// A number that is what it is.
+    /// A value that is compared without a margin.
     Exact(u64),
-    /// A round-trip time, which varies. One that is not known counts as the highest.
+    /// A round-trip time, which is subject to jitter. An unknown RTT ranks last.
     Rtt(Option<Duration>),
 }
 
@@ -30,7 +30,7 @@ impl Part {
         }
     }
 
-    /// Whether it is below `other` by so much that it is worth a switch.
+    /// Returns whether this component is sufficiently lower than `other` to justify a switch.
     fn is_clearly_below(self, other: Self) -> bool {
         match (self, other) {
             (Self::Rtt(Some(rtt)), Self::Rtt(Some(other))) => {
@@ -42,14 +42,14 @@ impl Part {
 }
 
 impl Cost {
-    /// Which of two is preferred, where it costs nothing to choose.
+    /// Compares two costs without a margin, for choices that do not require a switch.
     #[must_use]
     pub fn compare(&self, other: &Self) -> Ordering {
         let order = |cost: &Self| cost.0.iter().map(|part| part.order()).collect::<Vec<_>>();
         order(self).cmp(&order(other))
     }
 
-    /// Whether it is below `other` by so much that it is worth a switch.
+    /// Returns whether this cost is sufficiently lower than `other` to justify a switch.
     #[must_use]
     pub fn is_clearly_below(&self, other: &Self) -> bool {
         for (&one, &other) in self.0.iter().zip(&other.0) {

@@ -1,24 +1,25 @@
-//! The consumer's side: which producers to subscribe to, and when to try again.
+//! The consumer's state machine, which selects producers and schedules retries.
 //!
-//! The worker hands in the producers that the catalog names, each with the verdict of the application's
-//! predicates, and what becomes of each attempt. The machine keeps one subscription to each producer that
-//! is named and accepted, or to the best so many of them, and none to any other. For each producer:
+//! The worker reports the producers in the catalog, whether the application's predicates accept
+//! each of them, and the result of each attempt to subscribe. The state machine maintains one
+//! subscription to each listed and accepted producer, or only to the best ones if there is a limit.
+//! Each producer goes through these states:
 //!
 //! ```text
-//!                            +--> Waiting --+
-//!               it is wanted |              | Subscribed
-//!   named --> Standby --> Connecting -------+------> Subscribed --> Leaving
-//!               ^  ^         |                           |   a better one |
-//!      the time |  |         | Refused, Lost        Lost |  is subscribed |
-//!      has come |  |         v                           |                |
-//!               |  +-------------------------------------|----------------+
-//!               +------- BackingOff <--------------------+       Lost
+//!                             +--> Waiting --+
+//!                    selected |              | Subscribed
+//!   listed --> Standby --> Connecting -------+------> Subscribed --> Leaving
+//!                ^  ^         |                           |   a better one |
+//!        backoff |  |         | Refused, Lost        Lost |  is subscribed |
+//!        expired |  |         v                           |                |
+//!                |  +-------------------------------------|----------------+
+//!                +------- BackingOff <--------------------+       Lost
 //! ```
 //!
-//! Where a consumer wants no more than so many producers, it takes those of the lowest [`Cost`]. It goes over to
-//! another one only where that has been better by a margin twice in a row, when it looks from time to time; it
-//! subscribes there before it leaves the one it had, and lets that send what it has taken in by then. A producer that
-//! is lost, or lets it wait, is replaced at once.
+//! A consumer with a producer limit selects the producers with the lowest [`Cost`]. It switches
+//! only to a producer that was better by a margin in two consecutive periodic reviews. It
+//! subscribes to the new producer first, and then lets the old producer send its queued messages. A
+//! producer that is lost or puts the consumer on its waiting list is replaced immediately.
 //!
 //! If the predicates no longer accept a producer, the consumer unsubscribes immediately. If the
 //! catalog no longer lists a producer, the producer is closing. A subscription to it, or a request
@@ -26,9 +27,9 @@
 //! retried.
 //!
 //! The consumer remembers its position in each producer's sequence. The next subscription resumes
-//! at that position, and messages that are no longer available are reported as missing, even if
-//! the producer has restarted. A producer that knows the position accepts the subscription in the
-//! same run. If it accepts in another run, the consumer reports that the history is lost.
+//! at that position, and messages that are no longer available are reported as missing, even if the
+//! producer has restarted. A producer that knows the position accepts the subscription in the same
+//! run. If it accepts in another run, the consumer reports that the history is lost.
 
 mod cost;
 mod positions;
@@ -51,43 +52,45 @@ use smalti_discovery::EntryVersion;
 use super::history::Start;
 use super::{Backoff, Beginning, Place, ProducerInstance, SubscriptionRefusal};
 
-/// The most producers whose place in the sequence is kept after they are gone.
+/// The number of stored positions above which those of departed producers are evicted.
 const SEEN_MAX: usize = 4_096;
-/// How often a consumer that wants only some of the producers looks for better ones.
+/// The interval at which a consumer with a producer limit checks for better producers.
 pub const REVIEW_EVERY: Duration = Duration::from_secs(5);
-/// How long a producer that is left is given to send what it has taken in.
+/// The time that a replaced producer has to send its queued messages.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How a consumer chooses and asks.
+/// The configuration of a consumer.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Config {
-    /// When a producer that has failed or refused is asked again.
+    /// The retry delays after a producer has failed or refused the subscription.
     pub backoff: Backoff,
-    /// The most producers to subscribe to; `None`, which is the default, for all. Zero counts as one.
+    /// The maximum number of producers to subscribe to. The default, `None`, means all. Zero is
+    /// treated as one.
     pub max_producers: Option<usize>,
-    /// Where to begin with a producer that is met for the first time. Default: now.
+    /// The start position for a producer that the consumer has no position for. Defaults to
+    /// [`Start::Now`].
     pub start: Start,
-    /// The state to ask for, by the fingerprint of its type, where it is that which is wanted.
+    /// The schema digest of the folded state to request, if the consumer belongs to a view.
     pub state: Option<Digest>,
-    /// The rule that it breaks.
+    /// The deliberate bug to enable.
     #[cfg(feature = "testing")]
     pub mutant: Option<smalti_base::Mutant>,
 }
 
-/// A peer that produces the stream, as the catalog has it.
+/// A producer of the stream that is listed in the catalog.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
     /// The peer.
     pub peer: PeerId,
-    /// Which of its entries names the stream.
+    /// The version of the catalog entry that lists the stream.
     pub version: EntryVersion,
-    /// Whether the application's predicates accept it.
+    /// Whether the application's predicates accept the producer.
     pub accepted: bool,
-    /// What speaks against it.
+    /// The cost of the producer.
     pub cost: Cost,
 }
 
-/// Names one attempt to subscribe, and the subscription that comes of it.
+/// The id of an attempt to subscribe, and of the resulting subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AttemptId(pub u64);
 
@@ -98,176 +101,183 @@ pub struct Span {
     pub first_run: ProducerInstance,
     /// The start of the subscription within its latest run.
     pub accepted: Place,
-    /// The message that was due when it ended.
+    /// The next expected sequence number when the subscription ended.
     pub next: u64,
 }
 
-/// What can happen to a consumer.
+/// An input of the consumer's state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
-    /// What the catalog says of some peers has changed.
+    /// The catalog entries of some peers have changed.
     CatalogChanged {
         /// Peers that produce the stream now.
         named: Vec<Candidate>,
-        /// Peers that do not, any more.
+        /// Peers that no longer produce the stream.
         gone: Vec<PeerId>,
-        /// Peers that are too far away, whatever they produce.
+        /// Peers that are out of range, whether or not they produce the stream.
         far: Vec<PeerId>,
     },
-    /// What speaks against each producer now: the answer to [`Output::Review`].
+    /// The current cost of each producer, in response to [`Output::Review`].
     Reviewed(BTreeMap<PeerId, Cost>),
     /// The peers that the failure detector suspects now. A suspected producer stays subscribed, but
     /// does not count towards [`max_producers`](Config::max_producers), so a standby takes over.
     Suspects(BTreeSet<PeerId>),
-    /// This node's own entry has changed: a producer that refused it may accept it now.
+    /// The local catalog entry has changed, so a producer that rejected this node may accept it
+    /// now.
     LocalChanged,
-    /// A producer has no place free, and lets the consumer wait for one.
+    /// A producer is at capacity, and has put the consumer on its waiting list.
     Waiting {
         /// The attempt.
         attempt: AttemptId,
-        /// The most consumers that it may have.
+        /// The producer's maximum number of consumers.
         max: u64,
     },
-    /// A producer has accepted.
+    /// A producer has accepted the subscription.
     Subscribed {
         /// The attempt.
         attempt: AttemptId,
-        /// Where the subscription begins.
+        /// The start position of the subscription.
         accepted: Place,
     },
-    /// All that a producer had kept for the consumer has arrived.
+    /// The subscription has caught up with the producer's history.
     Live(AttemptId),
-    /// The messages that follow are of another life of the producer. What is missing before them is told apart.
+    /// The following messages belong to another run of the producer. Any gap before them is
+    /// reported separately.
     Entered {
         /// The attempt.
         attempt: AttemptId,
-        /// Where it goes on.
+        /// The position at which the subscription continues.
         place: Place,
     },
-    /// A producer has refused.
+    /// A producer has refused the subscription.
     Refused {
         /// The attempt.
         attempt: AttemptId,
-        /// Why.
+        /// The reason for the refusal.
         refusal: SubscriptionRefusal,
     },
-    /// The producer's messages are of a type that cannot be read here. The attempt goes on, so that the producer knows of this
-    /// consumer, until it is lost or given up.
+    /// The producer's message type is incompatible. The attempt stays open until it is lost or
+    /// cancelled, so that the producer can report this consumer.
     Unreadable {
         /// The attempt.
         attempt: AttemptId,
-        /// Where the types differ.
+        /// The schema difference.
         difference: Difference,
     },
-    /// Some of the producer's messages cannot be read here. The attempt goes on.
+    /// Some of the producer's messages cannot be decoded. The attempt continues.
     Differs {
         /// The attempt.
         attempt: AttemptId,
-        /// Where the types differ.
+        /// The schema difference.
         difference: Difference,
     },
-    /// An attempt has failed, or its subscription has ended. A subscription that was given up
-    /// ([`Output::Unsubscribe`]) ends with this too, before any other input.
+    /// An attempt has failed, or its subscription has ended. This input must also follow
+    /// [`Output::Unsubscribe`], before any other input.
     Lost {
         /// The attempt.
         attempt: AttemptId,
-        /// Where the subscription began and ended, whether or not it was told that it has begun;
-        /// `None` where it had not.
+        /// The range that the subscription received, even if its start has not been reported yet.
+        /// `None` if the subscription never started.
         span: Option<Span>,
-        /// The producer's code, where it has ended the subscription.
+        /// The close code, if the producer ended the subscription.
         code: Option<CloseCode>,
     },
     /// Messages are missing within a subscription.
     Missing {
         /// The attempt.
         attempt: AttemptId,
-        /// How many.
+        /// The number of missing messages.
         messages: u64,
     },
-    /// The application has dropped the consumer, or the node shuts down.
+    /// The application has dropped the consumer, or the node is shutting down.
     Close,
 }
 
-/// What a consumer wants done.
+/// An action for the consumer's worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
     /// Subscribe to a producer.
     Subscribe {
-        /// The name of the attempt, never used before.
+        /// The unique id of the attempt.
         attempt: AttemptId,
         /// The producer.
         peer: PeerId,
-        /// Where the subscription is to begin.
+        /// The requested start position.
         beginning: Beginning,
     },
-    /// Give up an attempt, or end its subscription.
+    /// Cancel an attempt, or end its subscription.
     Unsubscribe(AttemptId),
-    /// Ask the producer to end a subscription once it has sent what it has taken in so far.
+    /// Ask the producer to send its queued messages and then end the subscription.
     Leave(AttemptId),
-    /// Say what speaks against each producer, with [`Input::Reviewed`].
+    /// Report the current cost of each producer with [`Input::Reviewed`].
     Review,
-    /// Where the consumer stands with this producer is not what it was.
+    /// The [`State`] of the subscription to this producer has changed.
     Changed(PeerId),
-    /// Tell the application.
+    /// Report an event to the application.
     Event(Event),
 }
 
-/// What an application may want to know of its consumer.
+/// An event in the subscriptions of a consumer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Event {
-    /// Messages of a producer will arrive.
+    /// The consumer has subscribed to a producer.
     Subscribed {
         /// The producer.
         peer: PeerId,
     },
-    /// All that the producer had kept for this consumer has arrived at this node, or it keeps nothing: what comes now is new. Some of it may still wait to be taken. It is told after each
-    /// subscription that was to begin in the past: all but the first to a producer, where the consumer starts with `Now`.
+    /// The consumer has caught up with the producer's history, or the producer has no history.
+    ///
+    /// All later messages are live, but some earlier ones may still be in the consumer's buffer.
+    /// This event follows every subscription that requests past messages. With [`Start::Now`], that
+    /// is every subscription to a producer except the first.
     Live {
         /// The producer.
         peer: PeerId,
     },
-    /// No more messages of a producer will arrive, for now at least.
+    /// The subscription to a producer has ended. The consumer may subscribe again later.
     Unsubscribed {
         /// The producer.
         peer: PeerId,
-        /// The producer's code, where it has ended the subscription.
+        /// The close code, if the producer ended the subscription.
         code: Option<CloseCode>,
     },
-    /// A producer has no place free. The consumer waits for one there, in turn with others.
+    /// A producer is at capacity. The consumer waits for a free slot in FIFO order.
     Waiting {
         /// The producer.
         peer: PeerId,
-        /// The most consumers that it may have.
+        /// The producer's maximum number of consumers.
         max: u64,
     },
-    /// A producer has refused this consumer. It will be asked again, later and later.
+    /// A producer has refused the subscription. The consumer retries with exponential backoff.
     Refused {
         /// The producer.
         peer: PeerId,
-        /// Why.
+        /// The reason for the refusal.
         refusal: SubscriptionRefusal,
     },
-    /// The producer's messages are of another type, of which this consumer can read a part. Others are passed over, and counted as
-    /// missing.
+    /// The producer uses another message type that is only partly compatible. Messages that cannot
+    /// be decoded are skipped and counted as missing.
     SchemaDiffers {
         /// The producer.
         peer: PeerId,
         /// The schema difference. `remote` describes the producer's type.
         difference: Difference,
     },
-    /// Messages of a producer are missing: it has sent them while this consumer was not subscribed, or was too
-    /// slow, or they cannot be decoded. Where a producer has restarted, what it sent since is counted, and what was
-    /// missing of its earlier life when that ended cannot be.
+    /// The consumer has missed messages, because it was not subscribed, was too slow, or could not
+    /// decode them.
     ///
-    /// Messages that the consumer's criteria pass over are not missing. What was sent while it was not subscribed is
-    /// counted whether or not its criteria would have chosen it: nobody has asked them. So is what they passed over
-    /// right before a subscription ended, since a producer says that something was passed over with the next message that
-    /// is not.
+    /// If the producer has restarted, the count includes the messages sent since the restart, but
+    /// not those missed at the end of the previous run.
+    ///
+    /// Messages that the consumer's criteria filter out are not counted, with two exceptions.
+    /// Messages sent while the consumer was not subscribed are all counted, because the criteria
+    /// were not evaluated. Messages filtered out just before a subscription ended are also counted,
+    /// because a producer reports filtered messages only with the next matching one.
     Lagged {
         /// The producer.
         peer: PeerId,
-        /// How many messages are missing.
+        /// The number of missed messages.
         messages: u64,
     },
     /// The consumer's position belongs to a history that the producer no longer has.
@@ -282,27 +292,27 @@ pub enum Event {
     },
 }
 
-/// Where a consumer stands with one producer.
+/// The state of a consumer's subscription to one producer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum State {
-    /// It is not asked, since there are enough others.
+    /// The producer is not used, because the consumer has enough other producers.
     Standby,
-    /// It is being asked.
+    /// The consumer is requesting a subscription.
     Connecting,
-    /// It has no place free, and has let the consumer wait for one.
+    /// The producer is at capacity, and the consumer is waiting for a slot.
     Waiting,
-    /// Its messages arrive.
+    /// The subscription is active.
     Subscribed,
-    /// Its last messages arrive: it was asked to end the subscription, since there are better ones.
+    /// A better producer has replaced this one, which is sending its last messages.
     Leaving,
-    /// It could not be reached, has ended the subscription, or has refused: it is asked again at `until`.
+    /// The producer was unreachable, ended the subscription or refused it.
     BackingOff {
-        /// When it is asked again.
+        /// The time of the next attempt.
         until: Instant,
-        /// Why it has refused, where it has.
+        /// The reason, if the producer refused the subscription.
         refusal: Option<SubscriptionRefusal>,
     },
-    /// Its messages are of a type that cannot be read here.
+    /// The consumer cannot decode the producer's message type.
     Incompatible(Difference),
 }
 
@@ -311,11 +321,12 @@ struct Producer {
     version: EntryVersion,
     /// Whether the catalog lists the producer. If not, it is forgotten when its attempt ends.
     named: bool,
-    /// `None` where it is named, but not accepted.
+    /// `None` if the producer is listed but not accepted.
     link: Option<Link>,
     failures: u32,
     cost: Cost,
-    /// Drawn at random, so that consumers to whom producers are equal do not all choose the same.
+    /// A random tie-breaker, so that consumers do not all select the same of several equal
+    /// producers.
     lot: u64,
 }
 
@@ -342,28 +353,28 @@ enum Link {
     },
 }
 
-/// The machine of one consumer. See the [module](self).
+/// The state machine of one consumer. See the [module](self).
 #[derive(Debug)]
 pub struct Machine {
     config: Config,
     rng: ChaCha8Rng,
     producers: BTreeMap<PeerId, Producer>,
-    /// Those on standby.
+    /// The producers on standby.
     standby: BTreeSet<PeerId>,
     suspects: BTreeSet<PeerId>,
     attempts: BTreeMap<AttemptId, PeerId>,
-    /// Subscriptions that were given up, and where they ended is not known yet.
+    /// Cancelled attempts whose final position has not been reported yet.
     leaving: BTreeMap<AttemptId, PeerId>,
-    /// What was received of whom, also of producers that are gone: they may come back.
-    /// The number says which was met last.
+    /// The position in each producer's sequence, including departed producers, which may return.
+    /// The number orders the entries by recency.
     seen: BTreeMap<PeerId, (Place, u64)>,
     /// The requested run of each resuming attempt that the producer has not answered yet.
     resuming: BTreeMap<AttemptId, ProducerInstance>,
-    /// The ends of all back-offs, and when those who are left have to have ended.
+    /// The deadlines of all backoffs and of all subscriptions that are being left.
     deadlines: BTreeSet<(Instant, PeerId)>,
-    /// When to look for better producers, where there are any to choose from.
+    /// The time of the next review, if there are alternative producers.
     review_at: Option<Instant>,
-    /// Which peer was found to be better than which in the last review.
+    /// The best standby producer and the active producer that it beat in the last review.
     better: Option<(PeerId, PeerId)>,
     next_attempt: u64,
     closed: bool,
@@ -371,7 +382,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// A consumer which knows of no producer yet.
+    /// Creates a consumer without any producers.
     #[must_use]
     pub fn new(config: Config, rng: ChaCha8Rng) -> Self {
         let seen = match &config.start {
@@ -400,13 +411,13 @@ impl Machine {
         }
     }
 
-    /// The producers that are named and accepted, or subscribed to, and where the consumer stands with each.
+    /// Returns the state of each producer that is listed and accepted, or still subscribed.
     pub fn producers(&self) -> impl Iterator<Item = (PeerId, State)> + '_ {
         let peers = self.producers.keys().copied();
         peers.filter_map(|peer| Some((peer, self.state(&peer)?)))
     }
 
-    /// Where the consumer stands with `peer`; `None` where it has nothing to do with it.
+    /// Returns the state of `peer`, or `None` if it is unknown or not accepted.
     #[must_use]
     pub fn state(&self, peer: &PeerId) -> Option<State> {
         Some(match self.producers.get(peer)?.link.as_ref()? {
@@ -488,7 +499,8 @@ impl Machine {
         }
     }
 
-    /// Whether a producer that is accepted now can be asked: it is new, or has restarted and is not what failed before.
+    /// Returns whether an accepted producer can be tried now, because it is new or has restarted
+    /// during a backoff.
     fn is_worth_asking(&self, peer: PeerId, restarted: bool) -> bool {
         match self.producers.get(&peer).map(|producer| &producer.link) {
             Some(None) => true,
@@ -511,17 +523,18 @@ impl Machine {
             .map_or(usize::MAX, |max| max.max(1))
     }
 
-    /// Asks as many of those on standby as are wanted, the best first.
+    /// Subscribes to the best standby producers until the producer limit is reached.
     fn fill(&mut self, now: Instant) {
         let wanted = match self.config.max_producers {
-            // Counting takes time in proportion to them.
+            // Avoid counting the producers, which takes linear time.
             None => Some(usize::MAX),
             Some(_) => self.max_producers().checked_sub(self.used().count()),
         };
         let Some(mut wanted) = wanted else {
             return;
         };
-        // Where the last subscription has ended is known first: the next one begins there.
+        // A new subscription resumes at the end of the previous one, so that position must be known
+        // first.
         let standby = self.standby.iter().copied();
         let mut standby: Vec<PeerId> = standby.filter(|peer| !self.is_leaving(peer)).collect();
         if standby.len() > wanted {
@@ -546,13 +559,13 @@ impl Machine {
         };
     }
 
-    /// Whether it is not known yet where a subscription to `peer` has ended that was given up.
+    /// Returns whether a cancelled subscription to `peer` has not reported its final position yet.
     fn is_leaving(&self, peer: &PeerId) -> bool {
         self.leaving.values().any(|leaving| leaving == peer)
     }
 
-    /// The producers that count among those that are wanted. One that lets the consumer wait does not, nor one that is about to
-    /// end.
+    /// Returns the producers that count towards the limit. Waiting, closing and suspected producers
+    /// do not count.
     fn used(&self) -> impl Iterator<Item = PeerId> {
         self.attempts.values().copied().filter(|peer| {
             self.producers.get(peer).is_some_and(|producer| {
@@ -578,7 +591,7 @@ impl Machine {
         }
     }
 
-    /// Goes over to a better producer, if the last review has found the same.
+    /// Switches to a better producer if the previous review had the same result.
     fn reviewed(&mut self, costs: BTreeMap<PeerId, Cost>) {
         for (peer, cost) in costs {
             if let Some(producer) = self.producers.get_mut(&peer) {
@@ -605,7 +618,7 @@ impl Machine {
             return;
         }
         if before == Some((best, worst)) {
-            // One more than is wanted, until it is subscribed.
+            // The limit is exceeded by one until the new subscription is accepted.
             self.connect(best);
         } else {
             self.better = Some((best, worst));
@@ -620,7 +633,7 @@ impl Machine {
         matches!(link, Some(Link::Subscribed { .. }))
     }
 
-    /// Leaves those that are not wanted any more, now that there are others.
+    /// Leaves the worst producers if there are more subscriptions than the limit.
     fn leave_surplus(&mut self, now: Instant) {
         if self.config.max_producers.is_none() {
             return;
@@ -647,7 +660,8 @@ impl Machine {
         }
     }
 
-    /// The producer's messages cannot be read. The attempt stays, without being counted among those that are wanted.
+    /// Handles an incompatible producer. The attempt stays open, but does not count towards the
+    /// limit.
     fn unreadable(&mut self, attempt: AttemptId, difference: Difference) {
         if let Some(&peer) = self.attempts.get(&attempt) {
             let refusal = SubscriptionRefusal::IncompatibleSchema(difference.clone());
@@ -668,7 +682,8 @@ impl Machine {
         let attempt = AttemptId(self.next_attempt);
         self.next_attempt += 1;
         self.set_link(peer, Some(Link::Connecting(attempt)));
-        // What was sent since the last subscription ended is not to be lost, whatever the consumer has started with.
+        // Resume after the previous subscription regardless of the configured start, so that the
+        // messages in between are not lost.
         let beginning = match (self.config.state, self.seen.get(&peer)) {
             (Some(state), _) => Beginning::State(state),
             (None, Some(&(place, _))) => Beginning::At(place),
@@ -684,7 +699,7 @@ impl Machine {
         });
     }
 
-    /// Ends whatever there is with `peer`.
+    /// Cancels any attempt or subscription with `peer`.
     fn leave(&mut self, peer: PeerId) {
         match self.set_link(peer, None) {
             Some(
@@ -692,7 +707,7 @@ impl Machine {
                 | Link::Waiting(attempt)
                 | Link::Incompatible { attempt, .. },
             ) => {
-                // It may have begun, and the news of it be on the way.
+                // The subscription may have started without this having been reported yet.
                 self.leaving.insert(attempt, peer);
                 self.outputs.push_back(Output::Unsubscribe(attempt));
             }
@@ -717,7 +732,7 @@ impl Machine {
             return;
         }
         producer.failures = match refusal {
-            // A difference of types does not go away by asking soon.
+            // A schema mismatch is not transient, so use the maximum delay.
             Some(SubscriptionRefusal::IncompatibleSchema(_)) => u32::MAX,
             _ => producer.failures.saturating_add(1),
         };
@@ -725,7 +740,7 @@ impl Machine {
         self.set_link(peer, Some(Link::BackingOff { until, refusal }));
     }
 
-    /// The only place where a link changes, so that the indexes follow.
+    /// Replaces the link to `peer` and updates the indexes. All link changes must use this method.
     fn set_link(&mut self, peer: PeerId, link: Option<Link>) -> Option<Link> {
         let producer = self.producers.get_mut(&peer)?;
         let former = std::mem::replace(&mut producer.link, link);
@@ -806,7 +821,8 @@ impl Machine {
         let mut failed = true;
         match producer.link {
             Some(Link::Subscribed { since, .. }) => {
-                // A producer that accepts and drops at once, time after time, is asked less and less often.
+                // Only a lasting subscription resets the backoff, in case a producer repeatedly
+                // accepts and disconnects.
                 if now.since(since) >= self.config.backoff.max() {
                     producer.failures = 0;
                 }
@@ -814,7 +830,7 @@ impl Machine {
                     .push_back(Output::Event(Event::Unsubscribed { peer, code }));
             }
             Some(Link::Leaving { .. }) => {
-                // This side has ended it.
+                // The consumer requested the end.
                 failed = false;
                 let code = None;
                 self.outputs
@@ -960,13 +976,14 @@ impl smalti_base::Machine for Machine {
                 return;
             }
         }
-        // A producer that was about to end may have stayed, so that there is one too many without a new one.
+        // A closing producer may have been listed again, which can exceed the limit without a new
+        // subscription.
         self.leave_surplus(now);
         self.fill(now);
     }
 
     fn handle_timeout(&mut self, now: Instant) {
-        // Each turn takes one deadline away: no link that is set here has one.
+        // The loop terminates because each iteration removes a deadline and adds none.
         while let Some(&(until, peer)) = self.deadlines.first()
             && until <= now
         {
@@ -1021,7 +1038,7 @@ impl smalti_base::Machine for Machine {
         let deadlines: BTreeSet<(Instant, PeerId)> = links()
             .filter_map(|(peer, link)| Some((link.deadline()?, peer)))
             .collect();
-        assert_eq!(deadlines, self.deadlines, "each back-off has its deadline");
+        assert_eq!(deadlines, self.deadlines, "each backoff has a deadline");
         assert!(
             self.seen.len() <= SEEN_MAX.max(self.producers.len() + 1),
             "memory is bounded"
@@ -1036,17 +1053,17 @@ impl smalti_base::Machine for Machine {
                 .filter(|(_, link)| matches!(link, Link::Standby))
                 .map(|(peer, _)| peer)
                 .eq(self.standby.iter().copied()),
-            "those on standby are known"
+            "the standby index matches the links"
         );
         let subscribed = self.used().filter(|peer| self.is_subscribed(peer)).count();
         assert!(
             subscribed <= self.max_producers(),
-            "no more are subscribed to than are wanted"
+            "subscriptions do not exceed the producer limit"
         );
         assert!(
             self.standby.iter().all(|peer| self.is_leaving(peer))
                 || self.used().count() >= self.max_producers(),
-            "nobody is on standby who is wanted"
+            "no producer is on standby while the consumer is below its limit"
         );
         assert!(
             !self.closed || self.producers.is_empty(),

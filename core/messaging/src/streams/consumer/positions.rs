@@ -23,21 +23,23 @@ impl Machine {
         }
     }
 
-    /// Notes where a subscription to `peer` has begun; gives how many messages are missing before it.
+    /// Records the start of a subscription to `peer`, and returns the number of messages missing
+    /// before it.
     pub(super) fn began_at(&mut self, peer: PeerId, accepted: Place) -> u64 {
         let first = accepted.next;
         let met = self.next_attempt;
         let missing = match self.seen.insert(peer, (accepted, met)) {
-            // A producer that is met for the first time owes nothing of what it sent before.
+            // Messages sent before the first subscription do not count as missing.
             None => 0,
             Some((former, _)) if former.instance == accepted.instance => {
                 first.saturating_sub(former.next)
             }
-            // It has restarted: all that it has sent since is missing.
+            // The producer has restarted, so all earlier messages of its new run are missing.
             Some(_) => first,
         };
         if self.seen.len() > SEEN_MAX {
-            // The one that was met longest ago: should it come back, what it still keeps comes again.
+            // Evict the least recently used position. If that producer returns, its retained
+            // messages may be delivered again.
             let gone = (self.seen.iter()).filter(|(peer, _)| !self.producers.contains_key(peer));
             let forgotten = gone.min_by_key(|(_, (_, met))| *met);
             if let Some(forgotten) = forgotten.map(|(peer, _)| *peer) {
@@ -47,15 +49,15 @@ impl Machine {
         missing
     }
 
-    /// Notes what a subscription to `peer` has received.
+    /// Records the range of messages that a subscription to `peer` has received.
     pub(super) fn ended_at(&mut self, peer: PeerId, span: Option<Span>) {
         let Some(Span { accepted, next, .. }) = span else {
             return;
         };
-        // Nothing is missing where its beginning was told before.
+        // This returns zero if the start has already been reported.
         let missing = self.began_at(peer, accepted);
         self.missing(peer, missing);
-        // Safety: none of these comes again, and none after them is left out.
+        // Safety: resuming at `next` neither repeats nor skips a message.
         if let Some(seen) = self.seen.get_mut(&peer)
             && !mutant!(self.config, ReceivedAskedForAgain)
         {

@@ -44,7 +44,7 @@ fn handle(machine: &mut Machine, now: Instant, input: Input) -> Vec<Output> {
     drain(machine)
 }
 
-/// What the catalog says now: these produce the stream, and no others.
+/// Returns a catalog update after which exactly `candidates` produce the stream.
 fn catalog(machine: &Machine, candidates: &[Candidate]) -> Input {
     let is_named = |peer: &PeerId| candidates.iter().any(|candidate| candidate.peer == *peer);
     let known = machine.producers.keys().copied();
@@ -114,7 +114,7 @@ fn unsubscribed(n: u8) -> Output {
     })
 }
 
-/// Lets the back-off pass; gives the outputs.
+/// Advances to the next timeout and returns the outputs.
 fn wait(machine: &mut Machine, now: &mut Instant) -> Vec<Output> {
     let (deadline, _) = machine.poll_timeout().unwrap();
     *now = deadline;
@@ -130,7 +130,7 @@ fn producers_are_subscribed_to_as_they_are_named_and_forgotten_as_they_end() {
         named(&mut machine, now, &[candidate(1), candidate(2)]),
         [subscribe(0, 1), subscribe(1, 2)]
     );
-    // What is known already changes nothing.
+    // Repeating the update has no effect.
     assert_eq!(named(&mut machine, now, &[candidate(1), candidate(2)]), []);
     assert_eq!(
         handle(&mut machine, now, subscribed(0, LIFE, 5)),
@@ -138,7 +138,7 @@ fn producers_are_subscribed_to_as_they_are_named_and_forgotten_as_they_end() {
     );
     assert_eq!(named(&mut machine, now, &[]), []);
     assert_eq!(handle(&mut machine, now, lost(1, None)), []);
-    // A producer that is subscribed to is given the time to send what it has, and then forgotten.
+    // A subscribed producer can send its remaining messages before it is removed.
     assert_eq!(machine.producers().count(), 1);
     assert_eq!(
         handle(&mut machine, now, lost(0, span(LIFE, 5, 9))),
@@ -290,7 +290,7 @@ fn what_was_missed_between_two_subscriptions_of_one_life_is_counted() {
             messages: 3
         })]
     );
-    // Also where it was this side that has left.
+    // The gap is also counted if the consumer ended the subscription.
     let rejected = Candidate {
         accepted: false,
         ..candidate(1)
@@ -315,7 +315,7 @@ fn what_a_restarted_producer_has_sent_before_it_is_subscribed_to_is_counted() {
     let mut machine = machine();
     let mut now = Instant::ZERO;
     named(&mut machine, now, &[candidate(1)]);
-    // Nothing is owed by who is met for the first time.
+    // Messages sent before the first subscription do not count as missing.
     assert_eq!(
         handle(&mut machine, now, subscribed(0, LIFE, 5)),
         [Output::Event(Event::Subscribed { peer: peer(1) })]
@@ -401,7 +401,7 @@ fn a_consumer_begins_where_it_is_to_and_goes_on_where_it_was() {
         (Start::Now, Beginning::Now, Beginning::Now),
         (Start::Last(5), Beginning::Last(5), Beginning::Last(5)),
         (Start::Oldest, Beginning::Oldest, Beginning::Oldest),
-        // The second one is new to it.
+        // The stored position does not include the second producer.
         (
             Start::After(stored),
             Beginning::At(place(70)),
@@ -428,7 +428,7 @@ fn a_consumer_begins_where_it_is_to_and_goes_on_where_it_was() {
     }
 }
 
-/// What is told of a new subscription to the first peer, before which messages are missing.
+/// Returns the events of a new subscription to the first peer after a gap of `missing` messages.
 fn subscribed_and_lagged(missing: u64) -> Vec<Output> {
     let peer = peer(1);
     let messages = missing;
@@ -445,7 +445,8 @@ fn a_subscription_given_up_before_it_was_told_to_have_begun_keeps_its_place() {
         accepted: false,
         ..candidate(1)
     };
-    // Given up with nothing received so far, after a former subscription, without having begun.
+    // The cancelled attempt is the first subscription, a later subscription, or one that never
+    // started.
     for (attempt, ended, told, next, missing) in [
         (0, span(LIFE, 5, 10), 0, 12, 2),
         (2, span(LIFE, 15, 17), 3, 17, 0),
@@ -464,7 +465,7 @@ fn a_subscription_given_up_before_it_was_told_to_have_begun_keeps_its_place() {
             handle(&mut machine, now, lost(attempt, ended)),
             Vec::from_iter((told > 0).then_some(lagged))
         );
-        // The news of it comes too late.
+        // The acceptance is reported after the cancellation.
         assert_eq!(handle(&mut machine, now, subscribed(attempt, LIFE, 0)), []);
         named(&mut machine, now, &[candidate(1)]);
         assert_eq!(
@@ -571,7 +572,7 @@ fn a_producer_of_an_unreadable_type_is_known_and_another_takes_its_place() {
         machine.state(&peer),
         Some(State::Incompatible(difference()))
     );
-    // It has ended, perhaps to begin anew with another type.
+    // The producer has ended, and may restart with another type.
     let AttemptId(attempt) = attempt;
     handle(&mut machine, now, lost(attempt, None));
     assert!(matches!(
@@ -595,7 +596,7 @@ fn a_closed_consumer_leaves_all_and_does_nothing_more() {
     assert_eq!(machine.poll_timeout(), None);
 }
 
-/// A consumer that wants so many producers.
+/// Creates a consumer with a limit of `max` producers.
 fn choosy(max: usize) -> Machine {
     let config = Config {
         max_producers: Some(max),

@@ -1,15 +1,17 @@
-//! Finds the fields that criteria ask for, by letting the message serialize itself into a probe.
+//! Evaluates the comparisons of criteria by serializing the message into a probe.
 //!
-//! At each value the probe knows which comparisons lie there or below. What none asks for is passed over unseen.
+//! At each value, the probe tracks the comparisons that refer to that value or to a nested one.
+//! Values that no comparison refers to are skipped.
 
 use std::cmp::Ordering;
 use std::fmt;
 
 use serde::ser::{self, Serialize};
 
-use super::{Comparison, Kind, STEPS_MAX, Step, Value};
+use super::{Comparison, ValueKind, STEPS_MAX, Step, Value};
 
-/// Which steps are comparisons that are satisfied, as bits, by what `visit` shows to the probe.
+/// Returns a bit mask of the comparisons in `steps` that hold for the value which `visit` passes to
+/// the probe.
 pub(super) fn satisfied(steps: &[Step], visit: impl FnOnce(&mut Probe<'_>)) -> u64 {
     let mut found = 0;
     let active = steps
@@ -27,36 +29,37 @@ pub(super) fn satisfied(steps: &[Step], visit: impl FnOnce(&mut Probe<'_>)) -> u
     found
 }
 
-/// Stands at one value of a message.
+/// A serializer that is positioned at one value of a message.
 pub(super) struct Probe<'a> {
     steps: &'a [Step],
-    /// The comparisons, as bits, whose paths lead to this value or through it.
+    /// A bit mask of the comparisons whose paths end at this value or pass through it.
     active: u64,
     /// The length of the path to this value.
     depth: usize,
     found: &'a mut u64,
 }
 
-/// The value as it is compared.
+/// A value of the message, in the form in which it is compared.
 #[derive(Clone, Copy)]
-enum Seen<'a> {
+enum FieldValue<'a> {
     Bool(bool),
     Integer(i128),
     Float(f64),
     Text(&'a str),
     Bytes(&'a [u8]),
-    /// A structure: it is there, and has no value of its own.
-    Whole,
+    /// A compound or unit value, which can only be tested for existence.
+    Compound,
 }
 
 impl Probe<'_> {
-    /// What a message fails to serialize satisfies nothing; the encoding reports it.
+    /// Visits `value`. Fields that fail to serialize satisfy no comparison, and the error is
+    /// reported when the message is encoded.
     pub(super) fn serialize<T: Serialize + ?Sized>(&mut self, value: &T) {
         let _ = value.serialize(self);
     }
 
     pub(super) fn bytes(&mut self, bytes: &[u8]) {
-        self.see(Seen::Bytes(bytes));
+        self.see(FieldValue::Bytes(bytes));
     }
 
     fn comparisons(&self) -> impl Iterator<Item = (usize, &[Box<str>], &Comparison)> {
@@ -69,8 +72,8 @@ impl Probe<'_> {
         })
     }
 
-    /// Compares this value with what is asked of it.
-    fn see(&mut self, value: Seen<'_>) {
+    /// Evaluates the comparisons whose paths end at this value.
+    fn see(&mut self, value: FieldValue<'_>) {
         let satisfied = self
             .comparisons()
             .filter(|(_, path, comparison)| path.len() == self.depth && holds(comparison, value))
@@ -78,14 +81,14 @@ impl Probe<'_> {
         *self.found |= satisfied;
     }
 
-    /// The comparisons that lie below the part of this value that `is_named` knows by name.
+    /// Returns the comparisons whose next path segment satisfies `is_named`.
     fn below(&self, is_named: impl Fn(&str) -> bool) -> u64 {
         self.comparisons()
             .filter(|(_, path, _)| path.get(self.depth).is_some_and(|part| is_named(part)))
             .fold(0, |active, (n, ..)| active | 1 << n)
     }
 
-    /// Goes into a part of this value, where anything lies below it.
+    /// Visits a nested value, unless no comparison refers to it.
     fn enter<T: Serialize + ?Sized>(&mut self, active: u64, value: &T) {
         if active != 0 {
             let mut part = Probe {
@@ -106,9 +109,9 @@ impl Probe<'_> {
         self.enter(self.below(|part| part.parse() == Ok(number)), value);
     }
 
-    /// The probe for what lies in a variant, which is itself at hand by its name.
+    /// Compares the name of an enum variant, and returns the probe for its contents.
     fn variant(&mut self, name: &'static str) -> Probe<'_> {
-        self.see(Seen::Text(name));
+        self.see(FieldValue::Text(name));
         let active = self.below(|part| part == name);
         let mut inside = Probe {
             steps: self.steps,
@@ -116,39 +119,39 @@ impl Probe<'_> {
             depth: self.depth + 1,
             found: self.found,
         };
-        inside.see(Seen::Whole);
+        inside.see(FieldValue::Compound);
         inside
     }
 }
 
-fn holds(comparison: &Comparison, seen: Seen<'_>) -> bool {
+fn holds(comparison: &Comparison, actual: FieldValue<'_>) -> bool {
     match comparison {
-        Comparison::Is(value) => compare(seen, value) == Some(Ordering::Equal),
-        Comparison::Below(value) => compare(seen, value) == Some(Ordering::Less),
-        Comparison::Above(value) => compare(seen, value) == Some(Ordering::Greater),
-        Comparison::StartsWith(Value(prefix)) => match (seen, prefix) {
-            (Seen::Text(text), Kind::Text(prefix)) => text.starts_with(&**prefix),
-            (Seen::Bytes(bytes), Kind::Bytes(prefix)) => bytes.starts_with(prefix),
-            (Seen::Bytes(bytes), Kind::Text(prefix)) => bytes.starts_with(prefix.as_bytes()),
+        Comparison::Is(value) => compare(actual, value) == Some(Ordering::Equal),
+        Comparison::Below(value) => compare(actual, value) == Some(Ordering::Less),
+        Comparison::Above(value) => compare(actual, value) == Some(Ordering::Greater),
+        Comparison::StartsWith(Value(prefix)) => match (actual, prefix) {
+            (FieldValue::Text(text), ValueKind::Text(prefix)) => text.starts_with(&**prefix),
+            (FieldValue::Bytes(bytes), ValueKind::Bytes(prefix)) => bytes.starts_with(prefix),
+            (FieldValue::Bytes(bytes), ValueKind::Text(prefix)) => bytes.starts_with(prefix.as_bytes()),
             _ => false,
         },
         Comparison::IsThere => true,
     }
 }
 
-/// `None` where they are of different kinds, or have no order.
-fn compare(seen: Seen<'_>, Value(value): &Value) -> Option<Ordering> {
-    match (seen, value) {
-        (Seen::Bool(seen), Kind::Bool(value)) => Some(seen.cmp(value)),
-        (Seen::Integer(seen), Kind::Integer(value)) => Some(seen.cmp(value)),
-        (Seen::Integer(seen), Kind::Float(value)) => {
-            (seen as f64).partial_cmp(&f64::from_bits(*value))
+/// Compares two values. Returns `None` if they have different types or are unordered.
+fn compare(actual: FieldValue<'_>, Value(value): &Value) -> Option<Ordering> {
+    match (actual, value) {
+        (FieldValue::Bool(actual), ValueKind::Bool(value)) => Some(actual.cmp(value)),
+        (FieldValue::Integer(actual), ValueKind::Integer(value)) => Some(actual.cmp(value)),
+        (FieldValue::Integer(actual), ValueKind::Float(value)) => {
+            (actual as f64).partial_cmp(&f64::from_bits(*value))
         }
-        (Seen::Float(seen), Kind::Integer(value)) => seen.partial_cmp(&(*value as f64)),
-        (Seen::Float(seen), Kind::Float(value)) => seen.partial_cmp(&f64::from_bits(*value)),
-        (Seen::Text(seen), Kind::Text(value)) => Some(seen.cmp(value)),
-        (Seen::Bytes(seen), Kind::Bytes(value)) => Some(seen.cmp(value)),
-        (Seen::Bytes(seen), Kind::Text(value)) => Some(seen.cmp(value.as_bytes())),
+        (FieldValue::Float(actual), ValueKind::Integer(value)) => actual.partial_cmp(&(*value as f64)),
+        (FieldValue::Float(actual), ValueKind::Float(value)) => actual.partial_cmp(&f64::from_bits(*value)),
+        (FieldValue::Text(actual), ValueKind::Text(value)) => Some(actual.cmp(value)),
+        (FieldValue::Bytes(actual), ValueKind::Bytes(value)) => Some(actual.cmp(value)),
+        (FieldValue::Bytes(actual), ValueKind::Text(value)) => Some(actual.cmp(value.as_bytes())),
         _ => None,
     }
 }
@@ -171,12 +174,12 @@ impl ser::Error for Unserializable {
     }
 }
 
-type Done = Result<(), Unserializable>;
+type ProbeResult = Result<(), Unserializable>;
 
 macro_rules! see {
-    ($($method:ident($type:ty) => $seen:ident as $as:ty;)*) => {
-        $(fn $method(self, value: $type) -> Done {
-            self.see(Seen::$seen(<$as>::from(value)));
+    ($($method:ident($type:ty) => $actual:ident as $as:ty;)*) => {
+        $(fn $method(self, value: $type) -> ProbeResult {
+            self.see(FieldValue::$actual(<$as>::from(value)));
             Ok(())
         })*
     };
@@ -186,12 +189,12 @@ impl<'p, 'a> ser::Serializer for &'p mut Probe<'a> {
     type Ok = ();
     type Error = Unserializable;
     type SerializeSeq = &'p mut Probe<'a>;
-    type SerializeTuple = Parts<'p>;
-    type SerializeTupleStruct = Parts<'p>;
-    type SerializeTupleVariant = Parts<'p>;
-    type SerializeMap = Entries<'p>;
-    type SerializeStruct = Parts<'p>;
-    type SerializeStructVariant = Parts<'p>;
+    type SerializeTuple = FieldSerializer<'p>;
+    type SerializeTupleStruct = FieldSerializer<'p>;
+    type SerializeTupleVariant = FieldSerializer<'p>;
+    type SerializeMap = MapSerializer<'p>;
+    type SerializeStruct = FieldSerializer<'p>;
+    type SerializeStructVariant = FieldSerializer<'p>;
 
     see! {
         serialize_bool(bool) => Bool as bool;
@@ -208,53 +211,53 @@ impl<'p, 'a> ser::Serializer for &'p mut Probe<'a> {
         serialize_f64(f64) => Float as f64;
     }
 
-    fn serialize_u128(self, value: u128) -> Done {
+    fn serialize_u128(self, value: u128) -> ProbeResult {
         match i128::try_from(value) {
-            Ok(value) => self.see(Seen::Integer(value)),
-            Err(_) => self.see(Seen::Float(value as f64)),
+            Ok(value) => self.see(FieldValue::Integer(value)),
+            Err(_) => self.see(FieldValue::Float(value as f64)),
         }
         Ok(())
     }
 
-    fn serialize_char(self, value: char) -> Done {
-        self.see(Seen::Text(value.encode_utf8(&mut [0; 4])));
+    fn serialize_char(self, value: char) -> ProbeResult {
+        self.see(FieldValue::Text(value.encode_utf8(&mut [0; 4])));
         Ok(())
     }
 
-    fn serialize_str(self, value: &str) -> Done {
-        self.see(Seen::Text(value));
+    fn serialize_str(self, value: &str) -> ProbeResult {
+        self.see(FieldValue::Text(value));
         Ok(())
     }
 
-    fn serialize_bytes(self, value: &[u8]) -> Done {
-        self.see(Seen::Bytes(value));
+    fn serialize_bytes(self, value: &[u8]) -> ProbeResult {
+        self.see(FieldValue::Bytes(value));
         Ok(())
     }
 
-    fn serialize_none(self) -> Done {
+    fn serialize_none(self) -> ProbeResult {
         Ok(())
     }
 
-    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Done {
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> ProbeResult {
         value.serialize(self)
     }
 
-    fn serialize_unit(self) -> Done {
-        self.see(Seen::Whole);
+    fn serialize_unit(self) -> ProbeResult {
+        self.see(FieldValue::Compound);
         Ok(())
     }
 
-    fn serialize_unit_struct(self, _: &'static str) -> Done {
-        self.see(Seen::Whole);
+    fn serialize_unit_struct(self, _: &'static str) -> ProbeResult {
+        self.see(FieldValue::Compound);
         Ok(())
     }
 
-    fn serialize_unit_variant(self, _: &'static str, _: u32, variant: &'static str) -> Done {
+    fn serialize_unit_variant(self, _: &'static str, _: u32, variant: &'static str) -> ProbeResult {
         self.variant(variant);
         Ok(())
     }
 
-    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &'static str, value: &T) -> Done {
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &'static str, value: &T) -> ProbeResult {
         value.serialize(self)
     }
 
@@ -264,7 +267,7 @@ impl<'p, 'a> ser::Serializer for &'p mut Probe<'a> {
         _: u32,
         variant: &'static str,
         value: &T,
-    ) -> Done {
+    ) -> ProbeResult {
         let mut inside = self.variant(variant);
         if inside.active != 0 {
             inside.serialize(value);
@@ -276,18 +279,18 @@ impl<'p, 'a> ser::Serializer for &'p mut Probe<'a> {
         Ok(self)
     }
 
-    fn serialize_tuple(self, _: usize) -> Result<Parts<'p>, Unserializable> {
-        self.see(Seen::Whole);
-        Ok(Parts::of(self))
+    fn serialize_tuple(self, _: usize) -> Result<FieldSerializer<'p>, Unserializable> {
+        self.see(FieldValue::Compound);
+        Ok(FieldSerializer::of(self))
     }
 
     fn serialize_tuple_struct(
         self,
         _: &'static str,
         _: usize,
-    ) -> Result<Parts<'p>, Unserializable> {
-        self.see(Seen::Whole);
-        Ok(Parts::of(self))
+    ) -> Result<FieldSerializer<'p>, Unserializable> {
+        self.see(FieldValue::Compound);
+        Ok(FieldSerializer::of(self))
     }
 
     fn serialize_tuple_variant(
@@ -296,24 +299,24 @@ impl<'p, 'a> ser::Serializer for &'p mut Probe<'a> {
         _: u32,
         variant: &'static str,
         _: usize,
-    ) -> Result<Parts<'p>, Unserializable> {
-        Ok(Parts {
-            whole: self.variant(variant),
+    ) -> Result<FieldSerializer<'p>, Unserializable> {
+        Ok(FieldSerializer {
+            parent: self.variant(variant),
             next: 0,
         })
     }
 
-    fn serialize_map(self, _: Option<usize>) -> Result<Entries<'p>, Unserializable> {
-        self.see(Seen::Whole);
-        Ok(Entries {
-            whole: Parts::of(self).whole,
+    fn serialize_map(self, _: Option<usize>) -> Result<MapSerializer<'p>, Unserializable> {
+        self.see(FieldValue::Compound);
+        Ok(MapSerializer {
+            parent: FieldSerializer::of(self).parent,
             active: 0,
         })
     }
 
-    fn serialize_struct(self, _: &'static str, _: usize) -> Result<Parts<'p>, Unserializable> {
-        self.see(Seen::Whole);
-        Ok(Parts::of(self))
+    fn serialize_struct(self, _: &'static str, _: usize) -> Result<FieldSerializer<'p>, Unserializable> {
+        self.see(FieldValue::Compound);
+        Ok(FieldSerializer::of(self))
     }
 
     fn serialize_struct_variant(
@@ -322,73 +325,73 @@ impl<'p, 'a> ser::Serializer for &'p mut Probe<'a> {
         _: u32,
         variant: &'static str,
         _: usize,
-    ) -> Result<Parts<'p>, Unserializable> {
-        Ok(Parts {
-            whole: self.variant(variant),
+    ) -> Result<FieldSerializer<'p>, Unserializable> {
+        Ok(FieldSerializer {
+            parent: self.variant(variant),
             next: 0,
         })
     }
 
-    fn collect_str<T: fmt::Display + ?Sized>(self, value: &T) -> Done {
-        self.see(Seen::Text(&value.to_string()));
+    fn collect_str<T: fmt::Display + ?Sized>(self, value: &T) -> ProbeResult {
+        self.see(FieldValue::Text(&value.to_string()));
         Ok(())
     }
 
     fn is_human_readable(&self) -> bool {
-        // As the wire's codec, so that types show themselves as they are sent.
+        // This must match the wire codec, so that types serialize exactly as they are sent.
         false
     }
 }
 
-/// The elements of a list: any may satisfy what is asked of the list.
+/// A comparison holds for a list if it holds for any element.
 impl ser::SerializeSeq for &mut Probe<'_> {
     type Ok = ();
     type Error = Unserializable;
 
-    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Done {
+    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> ProbeResult {
         value.serialize(&mut **self)
     }
 
-    fn end(self) -> Done {
+    fn end(self) -> ProbeResult {
         Ok(())
     }
 }
 
-/// The fields of a structure, or the parts of a tuple.
-pub(super) struct Parts<'a> {
-    whole: Probe<'a>,
+/// The serializer for the fields of a struct or tuple.
+pub(super) struct FieldSerializer<'a> {
+    parent: Probe<'a>,
     next: usize,
 }
 
-impl<'p> Parts<'p> {
+impl<'p> FieldSerializer<'p> {
     fn of(probe: &'p mut Probe<'_>) -> Self {
-        let whole = Probe {
+        let parent = Probe {
             steps: probe.steps,
             active: probe.active,
             depth: probe.depth,
             found: probe.found,
         };
-        Self { whole, next: 0 }
+        Self { parent, next: 0 }
     }
 
     fn part<T: Serialize + ?Sized>(&mut self, value: &T) {
-        self.whole.enter_numbered(self.next, value);
+        self.parent.enter_numbered(self.next, value);
         self.next += 1;
     }
 }
 
 macro_rules! numbered_parts {
     ($($trait:ident::$method:ident)*) => {
-        $(impl ser::$trait for Parts<'_> {
+        $(impl ser::$trait for FieldSerializer<'_> {
             type Ok = ();
             type Error = Unserializable;
 
-            fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Done {
+            fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> ProbeResult {
                 self.part(value);
                 Ok(())
             }
 
-            fn end(self) -> Done {
+            fn end(self) -> ProbeResult {
                 Ok(())
             }
         })*
@@ -403,16 +406,16 @@ numbered_parts!(
 
 macro_rules! named_parts {
     ($($trait:ident)*) => {
-        $(impl ser::$trait for Parts<'_> {
+        $(impl ser::$trait for FieldSerializer<'_> {
             type Ok = ();
             type Error = Unserializable;
 
-            fn serialize_field<T: Serialize + ?Sized>(&mut self, key: &'static str, value: &T) -> Done {
-                self.whole.enter_named(key, value);
+            fn serialize_field<T: Serialize + ?Sized>(&mut self, key: &'static str, value: &T) -> ProbeResult {
+                self.parent.enter_named(key, value);
                 Ok(())
             }
 
-            fn end(self) -> Done {
+            fn end(self) -> ProbeResult {
                 Ok(())
             }
         })*
@@ -421,23 +424,23 @@ macro_rules! named_parts {
 
 named_parts!(SerializeStruct SerializeStructVariant);
 
-/// The entries of a map.
-pub(super) struct Entries<'a> {
-    whole: Probe<'a>,
-    /// The comparisons that lie below the key that was seen last.
+/// The serializer for the entries of a map.
+pub(super) struct MapSerializer<'a> {
+    parent: Probe<'a>,
+    /// The comparisons whose paths continue with the most recent key.
     active: u64,
 }
 
-impl ser::SerializeMap for Entries<'_> {
+impl ser::SerializeMap for MapSerializer<'_> {
     type Ok = ();
     type Error = Unserializable;
 
-    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Done {
-        // The key is compared with each part of a path that leads through here, as text or as a number.
-        let depth = self.whole.depth;
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> ProbeResult {
+        // Compare the key with the next segment of each active path, as a string and as a number.
+        let depth = self.parent.depth;
         let named = |part: &str| {
             let number = part.parse::<i128>().ok();
-            let values = [Some(Kind::Text(part.into())), number.map(Kind::Integer)];
+            let values = [Some(ValueKind::Text(part.into())), number.map(ValueKind::Integer)];
             values.into_iter().flatten().any(|kind| {
                 let steps = [Step::Compare {
                     path: Vec::new(),
@@ -447,20 +450,20 @@ impl ser::SerializeMap for Entries<'_> {
             })
         };
         self.active = self
-            .whole
+            .parent
             .comparisons()
             .filter(|(_, path, _)| path.get(depth).is_some_and(|part| named(part)))
             .fold(0, |active, (n, ..)| active | 1 << n);
         Ok(())
     }
 
-    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Done {
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> ProbeResult {
         let active = self.active;
-        self.whole.enter(active, value);
+        self.parent.enter(active, value);
         Ok(())
     }
 
-    fn end(self) -> Done {
+    fn end(self) -> ProbeResult {
         Ok(())
     }
 }

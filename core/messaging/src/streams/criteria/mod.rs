@@ -1,7 +1,7 @@
-//! Criteria: which messages a consumer wants, in a form that travels to the producer and is evaluated there.
+//! Message filters, which a consumer sends to its producers for evaluation.
 //!
-//! What travels is a list of steps for a stack of truth values, not a tree: decoding and evaluating it never
-//! recurse, whatever a peer sends.
+//! A filter is encoded as a list of instructions for a stack machine instead of a tree. Decoding
+//! and evaluation therefore never recurse, regardless of the input from a peer.
 
 mod evaluate;
 #[cfg(test)]
@@ -9,59 +9,73 @@ mod tests;
 
 use serde::{Deserialize, Serialize};
 
-/// The most comparisons and connectives of one [`Criteria`].
+/// The maximum number of comparisons and logical operators in one [`Criteria`].
 pub const STEPS_MAX: usize = 64;
-/// The longest [`Criteria`], encoded, in bytes.
+/// The maximum size in bytes of an encoded [`Criteria`].
 pub const CRITERIA_LEN_MAX: usize = 2_048;
-/// The most different criteria that the consumers of one producer may have.
+/// The maximum number of distinct criteria among the consumers of one producer.
 pub const CRITERIA_MAX: usize = 64;
 
-/// Which messages a consumer wants, by what is in them. The producer evaluates it, and does not send the others.
+/// A filter on the contents of messages. Producers evaluate it and send only matching messages.
 ///
-/// A criterion compares a field with a value. The field is named as serde names it, with dots on the way into
-/// nested ones: `"order.price"`. On the way, newtypes and `Some` are looked through, parts of tuples are numbered
-/// from zero, entries of maps are named by their keys, and what lies in a variant of an enum by the variant; an enum by
-/// itself is the name of its variant. A list satisfies what any of its elements satisfies. The empty name is the message
-/// itself. What is not there, or is of another kind, satisfies no comparison.
+/// Create a comparison with [`Criteria::field`], and combine comparisons with `&`, `|` and `!`.
 ///
+/// # Field paths
+/// A path consists of serde field names separated by dots, such as `"order.price"`.
+///
+/// - The empty path is the message itself.
+/// - Newtypes and `Some` are transparent.
+/// - Tuple elements are addressed by their zero-based index, and map entries by their key.
+/// - An enum compares as the name of its variant. That name also addresses the variant's contents.
+/// - A comparison holds for a list if it holds for any element.
+/// - A comparison is false if the field is absent or has another type.
+///
+/// # Limits
+/// Criteria can contain up to 64 comparisons and operators, and their encoding can be up to 2,048
+/// bytes long.
+///
+/// # Examples
 /// ```
-/// # use smalti_messaging::streams::Criteria;
-///
-/// let large_or_urgent = Criteria::field("amount").above(1_000) | Criteria::field("tags").is("urgent");
-/// let criteria = large_or_urgent & !Criteria::field("state").is("Cancelled");
+/// # mod smalti { pub use smalti_messaging::streams::Criteria; }
+/// use smalti::Criteria;
 ///
 /// #[derive(serde::Serialize)]
 /// enum State { Open, Cancelled }
+///
 /// #[derive(serde::Serialize)]
 /// struct Order { amount: u64, tags: Vec<&'static str>, state: State }
 ///
-/// let urgent = vec!["new", "urgent"];
-/// assert!(criteria.selects(&Order { amount: 7, tags: urgent.clone(), state: State::Open }));
-/// assert!(!criteria.selects(&Order { amount: 7, tags: urgent, state: State::Cancelled }));
+/// let large = Criteria::field("amount").above(1_000);
+/// let urgent = Criteria::field("tags").is("urgent");
+/// let criteria = (large | urgent) & !Criteria::field("state").is("Cancelled");
+///
+/// let tags = vec!["new", "urgent"];
+/// assert!(criteria.selects(&Order { amount: 7, tags: tags.clone(), state: State::Open }));
+/// assert!(!criteria.selects(&Order { amount: 7, tags, state: State::Cancelled }));
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "Vec<Step>", into = "Vec<Step>")]
 pub struct Criteria {
-    /// Leaves one truth value on the stack.
+    /// A postfix program that leaves exactly one boolean on the stack.
     steps: Vec<Step>,
 }
 
-/// Criteria that cannot be sent, or were not sent in good faith.
+/// The reason why criteria are invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CriteriaError {
-    /// There are more steps than allowed.
-    #[error("criteria of {0} comparisons and connectives are longer than the {STEPS_MAX} allowed")]
+    /// The criteria contain more than 64 comparisons and operators.
+    #[error("criteria with {0} comparisons and operators exceed the maximum of {STEPS_MAX}")]
     TooManySteps(usize),
-    /// The names and values are too long.
-    #[error("criteria of {0} bytes are longer than the {CRITERIA_LEN_MAX} allowed")]
+    /// The encoded criteria are longer than 2,048 bytes.
+    #[error("criteria of {0} bytes exceed the maximum of {CRITERIA_LEN_MAX} bytes")]
     TooLong(usize),
-    /// The steps do not leave one truth value.
-    #[error("the steps of the criteria do not make one condition")]
+    /// The encoded criteria do not form a single boolean expression.
+    #[error("the criteria do not form a single boolean expression")]
     Malformed,
 }
 
-/// One step of the evaluation.
+/// An instruction of the stack machine.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 enum Step {
     /// Pushes whether the field satisfies the comparison.
@@ -69,15 +83,15 @@ enum Step {
         path: Vec<Box<str>>,
         comparison: Comparison,
     },
-    /// Takes two values, and pushes whether both are true.
+    /// Pops two values and pushes their conjunction.
     And,
-    /// Takes two values, and pushes whether one is true.
+    /// Pops two values and pushes their disjunction.
     Or,
-    /// Takes a value, and pushes the contrary.
+    /// Pops a value and pushes its negation.
     Not,
 }
 
-/// What is asked of a field.
+/// A test on the value of a field.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 enum Comparison {
     Is(Value),
@@ -87,31 +101,44 @@ enum Comparison {
     IsThere,
 }
 
-/// What a field is compared with.
+/// A value that a [`Field`] is compared with.
+///
+/// Integers, floats, booleans, strings and byte strings convert into a `Value`. Integers and floats
+/// can be compared with each other.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Value(Kind);
+pub struct Value(ValueKind);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-enum Kind {
+enum ValueKind {
     Bool(bool),
     Integer(i128),
-    /// The bits of a float, so that criteria have an order.
+    /// The bits of an `f64`, so that criteria can implement `Ord`.
     Float(u64),
     Text(Box<str>),
     Bytes(Box<[u8]>),
 }
 
 impl Criteria {
-    /// Begins a comparison of the field with this name. The empty name is the message itself.
+    /// Starts a comparison of the field at the path `name`. The empty path is the message itself.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub use smalti_messaging::streams::Criteria; }
+    /// use smalti::Criteria;
+    ///
+    /// let criteria = Criteria::field("1").is("eu");
+    /// assert!(criteria.selects(&(7, "eu")));
+    /// ```
     pub fn field(name: &str) -> Field {
         let path = name.split('.').filter(|part| !part.is_empty());
         Field(path.map(Box::from).collect())
     }
 
-    /// Whether it can be sent.
+    /// Checks that the criteria are within the limits.
     ///
     /// # Errors
-    /// [`CriteriaError`] where it is too large.
+    /// Returns [`CriteriaError::TooManySteps`] if there are more than 64 comparisons and operators,
+    /// and [`CriteriaError::TooLong`] if the encoding exceeds 2,048 bytes.
     pub fn check(&self) -> Result<(), CriteriaError> {
         check(&self.steps)?;
         match smalti_base::wire::encode(self) {
@@ -121,7 +148,8 @@ impl Criteria {
         }
     }
 
-    /// Whether they choose `message`. It is serialized for that, as far as fields are asked for.
+    /// Returns whether `message` matches the criteria. Only the fields that the criteria refer to
+    /// are serialized.
     #[must_use]
     pub fn selects<T: Serialize + ?Sized>(&self, message: &T) -> bool {
         self.evaluate(evaluate::satisfied(&self.steps, |probe| {
@@ -129,21 +157,25 @@ impl Criteria {
         }))
     }
 
-    /// Whether they choose a message that is these bytes, and has no fields.
+    /// Returns whether a message of raw bytes matches the criteria. The empty path refers to the
+    /// bytes.
     #[must_use]
     pub fn selects_bytes(&self, bytes: &[u8]) -> bool {
         self.evaluate(evaluate::satisfied(&self.steps, |probe| probe.bytes(bytes)))
     }
 
-    /// Whether they choose a message of which nothing is known.
+    /// Returns whether an opaque message matches the criteria. Every comparison is treated as
+    /// false.
     #[must_use]
     pub fn selects_unknown(&self) -> bool {
         self.evaluate(0)
     }
 
-    /// The truth of the whole, where bit `n` says whether step `n` is a comparison that is satisfied.
+    /// Evaluates the expression. Bit `n` of `satisfied` is set if step `n` is a comparison that
+    /// holds.
     fn evaluate(&self, satisfied: u64) -> bool {
-        // The stack: its top is the lowest bit. No step pushes more than one.
+        // The lowest bit is the top of the stack. Each step pushes at most one bit, so it cannot
+        // overflow.
         let mut stack = 0u64;
         for (n, step) in self.steps.iter().enumerate().take(STEPS_MAX) {
             stack = match step {
@@ -226,34 +258,50 @@ impl From<Criteria> for Vec<Step> {
     }
 }
 
-/// A field that is to be compared. See [`Criteria::field`].
+/// A field of a message, created by [`Criteria::field`]. Its methods create comparisons.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub use smalti_messaging::streams::Criteria; }
+/// use smalti::Criteria;
+///
+/// #[derive(serde::Serialize)]
+/// struct Quote { symbol: &'static str, price: f64, venue: Option<u8> }
+///
+/// let quote = Quote { symbol: "EUR/USD", price: 1.08, venue: None };
+/// assert!(Criteria::field("symbol").starts_with("EUR/").selects(&quote));
+/// assert!(Criteria::field("price").below(1.1).selects(&quote));
+/// assert!(!Criteria::field("venue").exists().selects(&quote));
+/// ```
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Field(Vec<Box<str>>);
 
 impl Field {
-    /// It equals `value`. For an enum: the name of its variant.
+    /// Matches if the field equals `value`. An enum is compared by the name of its variant.
     pub fn is(self, value: impl Into<Value>) -> Criteria {
         self.compare(Comparison::Is(value.into()))
     }
 
-    /// It is less than `value`: a number, or a text that comes before it byte by byte.
+    /// Matches if the field is less than `value`. Strings are compared byte by byte.
     pub fn below(self, value: impl Into<Value>) -> Criteria {
         self.compare(Comparison::Below(value.into()))
     }
 
-    /// It is greater than `value`.
+    /// Matches if the field is greater than `value`. Strings are compared byte by byte.
     pub fn above(self, value: impl Into<Value>) -> Criteria {
         self.compare(Comparison::Above(value.into()))
     }
 
-    /// It is a text or bytes that begin with `prefix`.
+    /// Matches if the field is a string or byte string that starts with `prefix`.
     pub fn starts_with(self, prefix: impl Into<Value>) -> Criteria {
         self.compare(Comparison::StartsWith(prefix.into()))
     }
 
-    /// It is there, with whatever value: an option is `Some`, a list not empty, an enum has the variant that the name
-    /// ends with.
+    /// Matches if the field is present with any value.
+    ///
+    /// An option must be `Some`, and a list must not be empty. If the path ends with the name of an
+    /// enum variant, the enum must have that variant.
     pub fn exists(self) -> Criteria {
         self.compare(Comparison::IsThere)
     }
@@ -271,7 +319,7 @@ macro_rules! values_from_integers {
     ($($integer:ty)*) => {
         $(impl From<$integer> for Value {
             fn from(value: $integer) -> Self {
-                Self(Kind::Integer(value.into()))
+                Self(ValueKind::Integer(value.into()))
             }
         })*
     };
@@ -281,36 +329,36 @@ values_from_integers!(u8 u16 u32 u64 i8 i16 i32 i64 i128);
 
 impl From<f64> for Value {
     fn from(value: f64) -> Self {
-        Self(Kind::Float(value.to_bits()))
+        Self(ValueKind::Float(value.to_bits()))
     }
 }
 
 impl From<bool> for Value {
     fn from(value: bool) -> Self {
-        Self(Kind::Bool(value))
+        Self(ValueKind::Bool(value))
     }
 }
 
 impl From<&str> for Value {
     fn from(value: &str) -> Self {
-        Self(Kind::Text(value.into()))
+        Self(ValueKind::Text(value.into()))
     }
 }
 
 impl From<String> for Value {
     fn from(value: String) -> Self {
-        Self(Kind::Text(value.into()))
+        Self(ValueKind::Text(value.into()))
     }
 }
 
 impl From<&[u8]> for Value {
     fn from(value: &[u8]) -> Self {
-        Self(Kind::Bytes(value.into()))
+        Self(ValueKind::Bytes(value.into()))
     }
 }
 
 impl From<Vec<u8>> for Value {
     fn from(value: Vec<u8>) -> Self {
-        Self(Kind::Bytes(value.into()))
+        Self(ValueKind::Bytes(value.into()))
     }
 }

@@ -139,7 +139,7 @@ fn bytes_are_compared_whole_and_the_unknown_satisfies_no_comparison() {
 fn what_is_too_large_is_refused_by_both_ends() {
     let one = || Criteria::field("a").is(1);
     let many = |count: usize| (1..count).fold(one(), |criteria, _| criteria | one());
-    // A comparison each, and a connective each but for the first.
+    // Each term adds a comparison, and each term except the first adds an operator.
     let longest = many(STEPS_MAX.div_ceil(2));
     assert_eq!(longest.check(), Ok(()));
     let sent = wire::encode(&longest).unwrap();
@@ -161,9 +161,10 @@ fn what_is_too_large_is_refused_by_both_ends() {
     }
 }
 
-/// Criteria over three flags, and the same as a program in postfix form: 0, 1, 2 are flags, 3 and, 4 or, 5 not.
+/// Generates criteria over three flags, and the equivalent postfix program. In the program, 0 to 2
+/// are the flags, 3 is AND, 4 is OR and 5 is NOT.
 fn formulas() -> impl Strategy<Value = (Criteria, Vec<u8>)> {
-    // With the connectives that are missing at the end, no more steps than allowed.
+    // The length leaves room for the operators that are appended at the end.
     prop::collection::vec(0..6u8, 1..STEPS_MAX / 2).prop_map(|program| {
         let (mut stack, mut kept) = (Vec::<Criteria>::new(), Vec::new());
         for step in program {

@@ -314,7 +314,8 @@ impl Stored {
         stored
     }
 
-    /// Returns what a consumer observes if it subscribes with `beginning` and reads to the end.
+    /// Returns the events that a consumer observes if it subscribes with `beginning` and reads to
+    /// the end.
     fn subscribe(&self, beginning: Beginning, current: u8) -> (Place, Vec<Observed>) {
         let (index, limits) = (&self.index, History::durable("test"));
         let mut offset = index.beginning(&beginning, &limits, index.end(), at(0));

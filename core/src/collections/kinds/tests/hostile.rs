@@ -1,4 +1,4 @@
-//! What no writer and no member sends that is right in the head.
+//! Tests with malformed or adversarial commands and snapshots.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -168,7 +168,7 @@ enum Nested {
 
 #[test]
 fn values_that_nest_without_end_are_refused() {
-    // A value in a cell that is in so many others, one byte each; or two, in sequences of one.
+    // A deeply nested cell value. Each level takes one byte as a box, or two as a sequence.
     for (branch, byte_max) in [(&[1][..], 4 << 20), (&[2, 1], 2 << 20)] {
         let deep = [branch.repeat(byte_max), vec![0]].concat();
         let write = [&[0, 1][..], &deep].concat();
@@ -201,13 +201,13 @@ fn sequences_of_nothing_do_not_last_for_ever() {
     let mut machine = Machine::<Items<()>>::default();
     let outcome = machine.apply(Index(1), &raw::<Items<()>>(1, &endless));
     assert_eq!(outcome, Outcome::Malformed);
-    // Nor do many that are long.
+    // The limit also applies to the total of many long sequences.
     let long = wire::encode(&(8_u8, 1_000_000_u32)).unwrap();
     let many = raw::<Items<()>>(10_000, &long.repeat(10_000));
     assert_eq!(machine.apply(Index(1), &many), Outcome::Malformed);
 }
 
-/// Applies `first`, and then a batch of so many times `again`.
+/// Applies `first`, and then a batch that repeats `again` the given number of times.
 fn repeat<C: Written<Operation: Clone>>(
     first: C::Operation,
     again: C::Operation,
@@ -239,7 +239,7 @@ fn what_a_batch_gives_is_no_longer_than_a_command() {
     let (_, lost) = repeat::<Once<String>>(once, OnceOperation::Write(String::new()), 1_000);
     assert_eq!(lost, Outcome::ResultsTooLong);
 
-    // One alone gives whatever it gives.
+    // The limit does not apply to a single operation.
     let longest = "x".repeat(9 << 20);
     let write = CellOperation::Write(Some(longest));
     let (machine, cleared) = repeat::<Cell<String>>(write, CellOperation::Write(None), 1);
@@ -249,7 +249,7 @@ fn what_a_batch_gives_is_no_longer_than_a_command() {
 
 static COPIES: AtomicU64 = AtomicU64::new(0);
 
-/// Counts how often it is copied.
+/// A value that counts its clones.
 #[derive(Debug, PartialEq, Serialize, serde::Deserialize)]
 struct Copied(Vec<u8>);
 
@@ -278,9 +278,9 @@ fn changes_are_kept_by_what_is_in_them() {
     let update = (1..100).map(|priority| QueueOperation::UpdatePriority(1_u8, priority));
     let machine = all::<u8, String>([insert].into_iter().chain(update));
     let kept = |since| machine.history().above(Index(since)).is_some();
-    assert!(kept(90) && !kept(50), "a change has the long value");
+    assert!(kept(90) && !kept(50), "each change should count the size of the large value");
 
-    // Nor are there so many copies while a batch is applied.
+    // The number of clones during a batch is also bounded.
     let long = |times: usize| {
         let insert = QueueOperation::Insert(0, 1_u8, Copied(vec![0; 1 << 20]));
         let before = COPIES.load(Ordering::Relaxed);
@@ -296,7 +296,7 @@ fn changes_are_kept_by_what_is_in_them() {
     let pop = (0..30).map(|_| QueueOperation::PopMin);
     let machine = all::<String, ()>(insert.chain(pop));
     let kept = |since| machine.history().above(Index(since)).is_some();
-    assert!(kept(50) && !kept(30), "a change has the long key");
+    assert!(kept(50) && !kept(30), "each change should count the size of the large key");
 }
 
 proptest! {

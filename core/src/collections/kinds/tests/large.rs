@@ -1,4 +1,4 @@
-//! The same against the same models where there is so much that the structures below have several levels.
+//! Model tests with enough elements that the underlying trees have several levels.
 
 use std::ops::Bound;
 
@@ -12,7 +12,8 @@ use super::set::SetModel;
 use super::vec::VecModel;
 use super::*;
 
-/// Applies so many operations, and compares all now and then: also what somebody has kept since long ago.
+/// Applies `steps` operations to the collection and the model. Also checks that periodic snapshots
+/// are unaffected by later operations.
 fn check_large<M: Model>(steps: usize, mut operation: impl FnMut(&mut ChaCha8Rng) -> OperationOf<M>)
 where
     OperationOf<M>: Clone + Debug,
@@ -82,7 +83,7 @@ fn a_large_set_does_what_a_b_tree_set_does() {
 fn a_large_vec_does_what_a_vec_does() {
     check_large::<VecModel>(8_000, |rng| {
         let item = rng.random_range(0..u16::MAX);
-        // Some lie beyond the end.
+        // Some indexes are out of bounds.
         let index = rng.random_range(0..3_000);
         match rng.random_range(0..200) {
             0..30 => VecOperation::PushBack(item),

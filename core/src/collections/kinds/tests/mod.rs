@@ -1,5 +1,7 @@
-//! Each collection against a model of the standard library: random batches, on three machines, one of which is restored
-//! from chunks now and then.
+//! Model tests that compare each collection with a standard library equivalent.
+//!
+//! Random batches are applied to three state machines, one of which is occasionally restored from a
+//! snapshot.
 
 mod cells;
 mod hostile;
@@ -29,7 +31,7 @@ use smalti_consensus::{Index, RestoreError};
 
 use self::operations::Written;
 
-/// A machine whose contents are seen as what they are.
+/// A state machine with typed access to its contents.
 struct Machine<C> {
     machine: smalti_collections::Machine,
     collection: PhantomData<C>,
@@ -69,7 +71,7 @@ impl<C: Collection> Machine<C> {
     }
 }
 
-/// A state that is seen as what it is.
+/// A snapshot with typed access to its contents.
 struct Frozen<C> {
     frozen: smalti_collections::Frozen,
     collection: PhantomData<C>,
@@ -100,7 +102,7 @@ impl<C: Collection + Debug> Debug for Frozen<C> {
     }
 }
 
-/// The collection that has these items, as a snapshot holds them.
+/// Builds a collection from snapshot items.
 fn holding<C: Collection>(
     items: impl IntoIterator<Item = impl Serialize>,
 ) -> Result<C, RestoreError> {
@@ -116,7 +118,7 @@ fn holding<C: Collection>(
     Ok(C::of(contents.into()))
 }
 
-/// Those of a collection that is written by these types alone.
+/// Returns the schemas of a collection that only the types of `C` have written to.
 fn schemas_of<C: Collection>() -> Schemas {
     let mut machine = Machine::<C>::default();
     assert_eq!(
@@ -126,27 +128,27 @@ fn schemas_of<C: Collection>() -> Schemas {
     (**machine.machine.schemas()).clone()
 }
 
-/// A command with these bytes for operations, from somebody with the collection's types, who does not know whether it knows them.
+/// Creates a command from encoded operations, with the types and schemas of `C`.
 fn raw<C: Collection>(count: u32, operations: &[u8]) -> Command {
     Command::of_operations::<C>(count, operations)
 }
 
-/// What a collection must do, done simply.
+/// A simple reference implementation of a collection.
 trait Model: Clone + Default + Debug + PartialEq {
     type Collection: Written<Operation: Clone + Debug> + PartialEq + Debug;
 
-    /// Carries out an operation.
+    /// Executes an operation.
     fn apply(&mut self, operation: OperationOf<Self>) -> Result<Reply, Failure>;
-    /// Does what a change says.
+    /// Applies a change from the change stream.
     fn follow(&mut self, change: ChangeOf<Self>);
-    /// What the collection must hold.
+    /// Returns the expected contents of the collection.
     fn expected(&self) -> Self::Collection;
 }
 
 type OperationOf<M> = <<M as Model>::Collection as Written>::Operation;
 type ChangeOf<M> = <<M as Model>::Collection as Collection>::Change;
 
-/// The digest of all that a member would send of its state.
+/// Returns the digest of the snapshot that a member would send.
 fn digest<C: Collection>(frozen: &Frozen<C>, len: usize) -> Digest {
     let chunks = frozen.chunks(len);
     let parts: Vec<&[u8]> = chunks.iter().map(|chunk| &chunk[..]).collect();
@@ -156,7 +158,7 @@ fn digest<C: Collection>(frozen: &Frozen<C>, len: usize) -> Digest {
 fn command<C: Written>(operations: &[C::Operation]) -> Command {
     let encoded = operations.iter().map(|it| {
         let encoded = wire::encode(it).unwrap();
-        assert!(C::again(&encoded) == encoded, "members write it otherwise");
+        assert!(C::again(&encoded) == encoded, "the type-erased encoding differs from the derived encoding");
         encoded
     });
     let encoded: Vec<u8> = encoded.flatten().collect();
@@ -170,21 +172,21 @@ fn reply<R: Serialize>(value: R) -> Reply {
     }
 }
 
-/// A batch, and the length of chunks in which one member is given the state after it, if it is.
+/// A batch and, if a member is restored from a snapshot afterwards, the chunk length.
 type Step<M> = (Vec<OperationOf<M>>, Option<usize>);
 
 fn steps<M: Model>(operations: BoxedStrategy<OperationOf<M>>) -> impl Strategy<Value = Vec<Step<M>>>
 where
     OperationOf<M>: Clone + Debug,
 {
-    // Most batches have one operation, as most writes do.
+    // Most batches have one operation, like most real writes.
     let len = prop_oneof![3 => Just(1..=1), 1 => Just(0..=6)];
     let batch = len.prop_flat_map(move |len| prop::collection::vec(operations.clone(), len));
     let chunk_len = prop_oneof![4 => Just(None), 1 => (0..200_usize).prop_map(Some)];
     prop::collection::vec((batch, chunk_len), 0..60)
 }
 
-/// Applies the batches, and checks every outcome and all that is left.
+/// Applies the batches, and checks every outcome and the final contents.
 fn check<M: Model>(steps: Vec<Step<M>>) -> Result<(), TestCaseError> {
     let mut model = M::default();
     let mut machines: [Machine<M::Collection>; 3] = Default::default();
@@ -222,11 +224,11 @@ fn check<M: Model>(steps: Vec<Step<M>>) -> Result<(), TestCaseError> {
             );
         }
     }
-    // A reader that follows the changes comes to the same.
+    // Replaying the changes must produce the same contents.
     let history = machines[0].history();
     let mut followed = M::default();
     for number in 0..history.end() {
-        let entry = history.get(number).flatten().expect("nothing was dropped");
+        let entry = history.get(number).flatten().expect("no history entry should have been evicted");
         entry
             .changes
             .iter()
@@ -236,7 +238,7 @@ fn check<M: Model>(steps: Vec<Step<M>>) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-/// A few short texts, so that they meet.
+/// Generates strings from a small set, so that keys collide.
 fn word() -> impl Strategy<Value = String> + Clone {
     prop::sample::select(vec![
         "",

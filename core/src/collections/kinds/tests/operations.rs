@@ -1,6 +1,6 @@
-//! What writers and members send, as it is derived from types that know their elements.
+//! Typed operations with derived serde implementations, as a reference for the wire format.
 //!
-//! Members must read it and send the same.
+//! The type-erased codec must decode these encodings and reproduce them exactly.
 
 use std::ops::Bound;
 
@@ -13,12 +13,12 @@ use smalti_collections::{Collection, Decode, Encode, Key, Value, contents as any
 use super::schemas_of;
 use crate::collections::kinds::{Cell, Map, Once, PriorityQueue, Set, Vec as Items};
 
-/// A kind with its operations.
+/// A collection with a typed operation enum.
 pub(super) trait Written: Collection {
-    /// What writers ask for.
+    /// The typed operation.
     type Operation: Serialize;
 
-    /// What members read of such an operation, encoded by them.
+    /// Decodes and re-encodes an operation with the type-erased codec.
     fn again(operation: &[u8]) -> BytesMut;
 }
 

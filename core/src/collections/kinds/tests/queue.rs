@@ -19,7 +19,7 @@ pub(super) struct QueueModel {
 type Entry = (u8, String, u16);
 
 impl QueueModel {
-    /// By ascending priority.
+    /// Returns the entries in ascending order of priority.
     fn sorted(&self) -> Vec<Entry> {
         let entries = self.entries.iter();
         let mut sorted: Vec<_> = entries.map(|(key, (p, v))| (*p, key.clone(), *v)).collect();
@@ -219,7 +219,7 @@ fn a_queue_that_is_full_gives_up_the_lowest_priorities() {
 
 static COMPARISONS: AtomicU64 = AtomicU64::new(0);
 
-/// Counts how often it is compared.
+/// A priority that counts its comparisons.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, serde::Deserialize)]
 struct Counted(u32);
 

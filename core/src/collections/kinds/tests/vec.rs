@@ -80,7 +80,7 @@ impl Model for VecModel {
 
 fn operations() -> BoxedStrategy<Operation<u16>> {
     let item = 0..300_u16;
-    // Most lie in it, some beyond, few far beyond.
+    // Most indexes are in bounds, some are out of bounds, and a few are far out of bounds.
     let index = prop_oneof![12 => 0..8_u64, 2 => 0..60_u64, 1 => Just(u64::MAX)];
     prop_oneof![
         6 => item.clone().prop_map(Operation::PushBack),

@@ -1,4 +1,4 @@
-//! Members and writers of several versions of a program, whose values have other types.
+//! Tests members and writers that run different versions of the value type.
 
 mod ordering;
 
@@ -32,7 +32,7 @@ mod first {
     }
 }
 
-/// One that has a field more, longer numbers, and another order.
+/// A version with an additional field, wider integers, and reordered fields and variants.
 mod second {
     use super::{Deserialize, Serialize};
 
@@ -51,7 +51,7 @@ mod second {
     }
 }
 
-/// One that reads less, and never writes.
+/// A version that reads fewer fields and never writes.
 mod third {
     use super::{Deserialize, Serialize};
 
@@ -74,10 +74,10 @@ mod fourth {
     }
 }
 
-/// A type of values, of which there are a few.
+/// One version of the value type.
 trait Version: Value + Debug {
     fn of(number: u8) -> Self;
-    /// What is common to all versions.
+    /// Returns the field that all versions share.
     fn count(&self) -> u64;
 }
 
@@ -116,7 +116,7 @@ impl Version for second::Order {
 
 impl Version for third::Order {
     fn of(_: u8) -> Self {
-        unreachable!("it never writes")
+        unreachable!("this version never writes")
     }
 
     fn count(&self) -> u64 {
@@ -126,7 +126,7 @@ impl Version for third::Order {
 
 impl Version for fourth::Order {
     fn of(_: u8) -> Self {
-        unreachable!("it never writes")
+        unreachable!("this version never writes")
     }
 
     fn count(&self) -> u64 {
@@ -148,7 +148,7 @@ impl Members {
         }
     }
 
-    /// Applies a command on all of them, which come to the same outcome.
+    /// Applies a command on all members, and asserts that they reach the same outcome.
     fn apply(&mut self, command: &Command) -> Outcome {
         self.index = self.index.next();
         let outcomes = self.all.iter_mut().map(|it| it.apply(self.index, command));
@@ -158,7 +158,7 @@ impl Members {
         outcomes[0].clone()
     }
 
-    /// Commits a batch of the node that has the member at this place, as its writer does.
+    /// Commits a batch as the writer on member `at` would.
     fn commit<C: Collection>(&mut self, at: usize, batch: Batch<C>) -> Result<Results, Outcome> {
         assert_eq!(batch.operations.error(), None);
         let mut request = batch.operations.into_request();
@@ -180,10 +180,10 @@ impl Members {
                 other => return Err(other),
             }
         }
-        panic!("it goes round and round");
+        panic!("the batch was not applied after five attempts");
     }
 
-    /// All would send the same of their state.
+    /// Asserts that all members produce identical snapshots.
     fn are_level(&self) {
         for len in [0, 64, 1 << 20] {
             let chunks: Vec<_> = self.all.iter().map(|it| it.freeze().chunks(len)).collect();
@@ -191,7 +191,7 @@ impl Members {
         }
     }
 
-    /// Gives one the state of another, and all that follows from it.
+    /// Restores member `to` from a snapshot of member `from`.
     fn restore(&mut self, to: usize, from: usize, len: usize) {
         let chunks = self.all[from].freeze().chunks(len);
         self.all[to].restore(&chunks).unwrap();
@@ -202,7 +202,7 @@ impl Members {
     }
 }
 
-/// A number below `most`.
+/// Returns a random number below `most`.
 fn draw(rng: &mut ChaCha8Rng, most: u8) -> u8 {
     rng.random_range(0..most)
 }
@@ -211,10 +211,10 @@ fn key(rng: &mut ChaCha8Rng) -> String {
     draw(rng, 12).to_string()
 }
 
-/// Asks for something at random, by values of one version.
+/// A function that adds a random operation with values of one version.
 type Ask<C> = fn(&mut Batch<C>, &mut ChaCha8Rng);
 
-/// What members of all versions see of a collection.
+/// A function that extracts the data that all versions share.
 type See<C, S> = fn(&C) -> S;
 
 type SeeAll<A, B, C, D, S> = (See<A, S>, See<B, S>, See<C, S>, See<D, S>);
@@ -339,7 +339,7 @@ fn check<A: Collection, B: Collection, C: Collection, D: Collection, S: PartialE
         } else {
             draw(&mut rng, 5)
         };
-        // That a place is not there is an outcome as any other.
+        // `OutOfBounds` is a valid outcome.
         let _ = if rng.random_bool(0.5) {
             let mut batch = Batch::new();
             (0..operations).for_each(|_| ask_a(&mut batch, &mut rng));
@@ -468,11 +468,11 @@ fn who_knows_less_exchanges_what_it_sees() {
         count: 4,
         ..there.clone()
     };
-    // What it expects is not there, and it is told what is, as its own type has it.
+    // The expected value does not match, so the writer receives the current value as its own type.
     let (lose, ticket) = one::<Orders<_>, _>(|it| it.compare_exchange(1, Some(next.clone()), None));
     let lost = members.commit::<Orders<first::Order>>(0, lose).unwrap();
     assert_eq!(lost.get(&ticket), Ok(Err(Some(there.clone()))));
-    // The value has a note, of which it knows nothing; what it knows of it is what it expects.
+    // The stored value has a note that this writer does not know. The known fields match.
     let (win, ticket) =
         one::<Orders<_>, _>(|it| it.compare_exchange(1, Some(there.clone()), Some(next.clone())));
     let won = members.commit::<Orders<first::Order>>(0, win).unwrap();
@@ -583,7 +583,7 @@ fn a_value_that_is_not_equal_to_itself_is_exchanged() {
 
 #[test]
 fn a_value_that_nests_as_deep_as_may_be_is_read_by_other_versions() {
-    /// The same, with a variant more.
+    /// A version of `Tree` with an additional variant.
     mod grown {
         use super::{Deserialize, Serialize};
         #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -607,7 +607,7 @@ fn a_value_that_nests_as_deep_as_may_be_is_read_by_other_versions() {
     members.are_level();
 }
 
-/// Values whose types have the same schema, and take other values.
+/// A type that has the same schema as `String` but accepts fewer values.
 mod strict {
     use super::{Deserialize, Serialize};
 
@@ -651,10 +651,10 @@ fn who_takes_fewer_values_of_the_same_type_stops_and_no_other() {
         strict.conflict(),
         Some(&SchemaConflict::IncompatibleSchema(refused))
     );
-    // Its own writer sends no such value.
+    // A writer with the strict type cannot send such a value.
     let (write, _) = one::<Cell<_>, _>(|it| it.write(strict::Email("nobody".to_owned())));
     assert!(write.operations.error().is_some());
-    // What is no value for anybody changes nothing, here as there.
+    // Bytes that are malformed for every type change nothing on any member.
     let malformed = Command {
         operations: Bytes::from_static(&[0, 1, 2, 0xff, 0xff]),
         ..command

@@ -2,7 +2,7 @@ use super::*;
 
 const BOUND: Duration = Duration::from_secs(10);
 
-/// Two clients that write and read, each event a second after the other: a history as it must be.
+/// Returns a valid history of two clients that write and read. Events are one second apart.
 fn sound() -> Vec<(u32, Event)> {
     vec![
         (1, Event::Write(10)),
@@ -40,7 +40,8 @@ fn judge_within(bound: Duration, events: Vec<(u32, Event)>) -> Findings {
     check(&history, bound)
 }
 
-/// What is found in the sound history after `change`, which must be one thing that has `expected` in it.
+/// Applies `change` to the valid history, and asserts that the checker reports exactly one
+/// violation, which contains `expected`.
 #[track_caller]
 fn finds(expected: &str, change: impl FnOnce(&mut Vec<(u32, Event)>)) -> Findings {
     let mut events = sound();
@@ -61,7 +62,7 @@ fn a_sound_history_passes_and_is_counted() {
 
 #[test]
 fn an_acknowledged_value_that_one_client_lacks_at_the_end_is_lost() {
-    let findings = finds("client 2 lacks acknowledged 1 values (11)", |events| {
+    let findings = finds("client 2 is missing acknowledged writes: 1 values (11)", |events| {
         events[15].1 = Event::Read(3, vec![(10, 10), (20, 21)]);
     });
     assert_eq!(findings.lost, BTreeSet::from([11]));
@@ -71,7 +72,7 @@ fn an_acknowledged_value_that_one_client_lacks_at_the_end_is_lost() {
 fn a_value_that_nobody_wrote_is_found() {
     finds("never written: 1 values (99)", |events| {
         events[4].1 = Event::Read(1, vec![(10, 10), (20, 20), (99, 99)]);
-        // It stays, so that nothing else is wrong.
+        // The value remains present, so that there is no other violation.
         events[14].1 = Event::Read(2, vec![(10, 11), (20, 21), (99, 99)]);
         events[15].1 = Event::Read(3, vec![(10, 11), (20, 21), (99, 99)]);
     });
@@ -79,7 +80,7 @@ fn a_value_that_nobody_wrote_is_found() {
 
 #[test]
 fn a_strong_read_that_misses_what_was_acknowledged_before_is_stale() {
-    let findings = finds("missed by a strong read, though known before: 1", |it| {
+    let findings = finds("missed by a strong read although previously visible: 1", |it| {
         it[4].1 = Event::Read(1, vec![(20, 20)]);
     });
     assert_eq!(findings.lost, BTreeSet::new());
@@ -88,7 +89,8 @@ fn a_strong_read_that_misses_what_was_acknowledged_before_is_stale() {
 #[test]
 fn a_strong_read_that_goes_back_behind_an_earlier_one_is_stale() {
     finds("missed by a strong read", |events| {
-        // The first read has shown 20 before its write returned; this one does not.
+        // The first read returned 20 before its write was acknowledged, but this read does not
+        // return it.
         let again = [
             (2, Event::BeginsRead(4)),
             (2, Event::Read(4, vec![(10, 10)])),
@@ -99,9 +101,9 @@ fn a_strong_read_that_goes_back_behind_an_earlier_one_is_stale() {
 
 #[test]
 fn a_refused_write_that_was_made_is_found() {
-    finds("refused for good: 1 values (21)", |events| {
+    finds("the write was rejected: 1 values (21)", |events| {
         events[10].1 = Event::Refused(21, "timed out".to_owned());
-        // Else the client would not have written again.
+        // Without this write, the client would not have resumed writing.
         events.splice(
             11..11,
             [(2, Event::Write(22)), (2, Event::Acknowledged(22))],
@@ -120,10 +122,10 @@ fn a_write_that_was_made_twice_is_found() {
 
 #[test]
 fn who_does_not_write_again_is_stuck() {
-    finds("client 2 never wrote again", |events| {
+    finds("client 2 never resumed writing", |events| {
         events[10].1 = Event::Unknown(21, "timed out".to_owned());
     });
-    finds("client 1 has no answer to writes: 1 values (12)", |it| {
+    finds("client 1 has writes without an outcome: 1 values (12)", |it| {
         it.insert(11, (1, Event::Write(12)));
     });
     finds("client 1 cannot read after all writes", |events| {
@@ -136,7 +138,7 @@ fn who_writes_again_too_late_is_told() {
     let findings = judge_within(Duration::from_secs(3), sound());
     assert_eq!(
         findings.wrong,
-        ["client 2 wrote again only 4.0 s after the faults"]
+        ["client 2 resumed writing only 4.0 s after the faults"]
     );
 }
 
@@ -169,5 +171,5 @@ fn a_client_whose_process_has_ended_need_not_come_back() {
 #[test]
 fn a_run_in_which_nobody_writes_fails() {
     let findings = judge(vec![(0, Event::Healed), (0, Event::Stop)]);
-    assert_eq!(findings.wrong, ["no client runs at the end"]);
+    assert_eq!(findings.wrong, ["no client is running at the end"]);
 }

@@ -41,14 +41,15 @@ fn a_gap_is_filled_from_all_others_and_the_leader_is_spared() {
     let mut world = World::new(1, &truth, 10, true, 1, sources.collect());
     assert!(world.run(LIMIT));
     assert_eq!(world.have, 20_000);
-    assert!(world.source(1).asked.is_empty(), "the leader was asked");
+    assert!(world.source(1).asked.is_empty(), "the leader received a request");
     for number in 2..=4 {
         let pieces = world.source(number).firsts().len();
-        assert!(pieces >= 8, "{number} served {pieces} of 40 pieces");
+        assert!(pieces >= 8, "{number} served {pieces} of 40 ranges");
     }
     assert!(world.most_at_one <= REQUESTS_MAX);
     assert_eq!(world.restored, []);
-    // Nothing was asked for twice: 40 pieces, and the rest of those that are too long for one reply.
+    // No request was duplicated. There are 40 ranges, plus the remainders of those that exceed one
+    // response.
     let all: usize = (2..=4).map(|number| world.source(number).asked.len()).sum();
     let distinct: usize = (2..=4)
         .map(|number| world.source(number).firsts().len())
@@ -86,7 +87,7 @@ fn the_leader_serves_only_what_nobody_else_has() {
     let by_leader = world.source(1).firsts();
     assert!(!by_leader.is_empty());
     for first in by_leader {
-        assert!(!(2_000..=7_000).contains(&first), "{first} is elsewhere");
+        assert!(!(2_000..=7_000).contains(&first), "a follower has entry {first}");
     }
 }
 
@@ -103,7 +104,7 @@ fn a_source_that_is_behind_is_asked_again_when_it_has_come_further() {
     ];
     let mut world = World::new(1, &truth, 0, true, 1, sources);
     world.run(millis(900));
-    assert!(world.source(2).asked.len() <= 6, "it is not pestered");
+    assert!(world.source(2).asked.len() <= 6, "requests to a lagging source are throttled");
     if let Some(source) = world.sources.get_mut(&peer(2)) {
         source.commit = Index(10_000);
     }
@@ -137,7 +138,7 @@ fn what_came_by_other_means_is_not_handed_over() {
     let truth = truth(3_000);
     let sources = vec![Source::new(1, &truth, 1, 3_000)];
     let mut world = World::new(1, &truth, 0, true, 1, sources);
-    // The answers for what is asked already are of no use then.
+    // The responses to the pending requests become useless.
     world.catch_up.advance(at(0), entry(1_300).position());
     world.have = 1_300;
     assert!(world.run(LIMIT));
@@ -232,9 +233,9 @@ fn a_source_in_another_incarnation_is_another_source() {
     assert!(world.run(LIMIT));
 }
 
-/// What a source may send that no honest one does.
+/// Responses that no honest source would send.
 const LIES: [Lie; 11] = [
-    ("another first entry", |answer| {
+    ("wrong first entry", |answer| {
         if let Message::Fetched { entries, .. } = answer {
             entries.remove(0);
         }
@@ -246,7 +247,7 @@ const LIES: [Lie; 11] = [
             entries.remove(entries.len() / 2);
         }
     }),
-    ("more than was asked for", |answer| {
+    ("more entries than requested", |answer| {
         if let Message::Fetched { entries, .. } = answer
             && let Some(last) = entries.last()
         {
@@ -254,12 +255,12 @@ const LIES: [Lie; 11] = [
             entries.extend(more.map(entry));
         }
     }),
-    ("more than it has committed", |answer| {
+    ("entries above the commit index", |answer| {
         if let Message::Fetched { commit, first, .. } = answer {
             *commit = Index(first.0 + 3);
         }
     }),
-    ("terms that fall", |answer| {
+    ("decreasing terms", |answer| {
         if let Message::Fetched { entries, .. } = answer {
             entries[3].term = Term(900);
         }
@@ -269,33 +270,33 @@ const LIES: [Lie; 11] = [
             entries[0].term = Term(0);
         }
     }),
-    ("nothing, though it is committed", |answer| {
+    ("no entries although they are committed", |answer| {
         if let Message::Fetched { entries, .. } = answer {
             entries.clear();
         }
     }),
-    ("a creation within the log", |answer| {
+    ("a genesis entry inside the log", |answer| {
         if let Message::Fetched { entries, .. } = answer {
             entries[5].payload = entry(1).payload;
         }
     }),
-    ("no creation, or one of another incarnation", |answer| {
+    ("the genesis entry of another generation", |answer| {
         if let Message::Fetched { entries, .. } = answer
             && let Payload::Genesis(genesis) = &mut entries[0].payload
         {
             genesis.nonce = [8; 32];
         }
     }),
-    ("commands that are none", |answer| {
+    ("malformed commands", |answer| {
         if let Message::Fetched { entries, .. } = answer {
             let Payload::Commands(batch) = &mut entries[2].payload else {
-                panic!("there are commands at 3");
+                panic!("entry 3 has commands");
             };
             let encoded = postcard::to_allocvec(&(2_u32, 0_u64, Bytes::from_static(&[9, 9])));
             batch.commands = postcard::from_bytes(&encoded.unwrap()).unwrap();
         }
     }),
-    ("gone, though it is kept", |answer| {
+    ("unavailable although retained", |answer| {
         if let Message::Fetched { first, commit, .. } = *answer {
             *answer = Message::Gone {
                 first,
@@ -355,7 +356,7 @@ fn terms_that_fall_from_piece_to_piece_drop_the_source() {
     assert_eq!(
         catch_up.poll_gained(),
         Some(Gained::Entries(true_entries)),
-        "and nothing more"
+        "only the valid entries are yielded"
     );
     assert_eq!(catch_up.poll_gained(), None);
     let asked: Vec<_> = std::iter::from_fn(|| catch_up.poll_message()).collect();
@@ -380,7 +381,7 @@ fn what_was_not_asked_for_is_ignored() {
         index: Index(1),
         payload: Payload::Blank,
     };
-    // The leader was not asked, and the other not for this.
+    // The leader received no request, and the other source received a different one.
     for (from, first) in [(1, 1), (2, 2), (9, 1)] {
         let fetched = Message::Fetched {
             first: Index(first),

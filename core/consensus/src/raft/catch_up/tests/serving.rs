@@ -10,7 +10,7 @@ fn shelf() -> SnapshotShelf {
     SnapshotShelf::new(&config())
 }
 
-/// The lowest entry that is kept for others.
+/// Returns the first pinned index.
 fn pinned_from(shelf: &SnapshotShelf, now: Instant) -> Option<Index> {
     const WANTED: Index = Index(30_000);
     let kept = shelf.keep_from(now, WANTED, |_| Some(0));
@@ -37,7 +37,7 @@ fn has_chunk(shelf: &mut SnapshotShelf, now: Instant, asker: u8, index: u64) -> 
 }
 
 #[test]
-fn only_what_is_committed_is_served() {
+fn only_committed_entries_are_served() {
     let source = Source::new(1, &truth(100), 1, 90);
     assert!(source.last_index() > Index(100));
     let answer = fetch(&config(), &source, Index(80), Index(100));
@@ -111,7 +111,7 @@ fn a_reply_is_limited_in_entries_and_bytes() {
     let (count, bytes) = len_of(&source, 1, 512);
     assert!(count < 512);
     assert!((256 << 10..260 << 10).contains(&bytes), "{bytes}");
-    // However long, one entry always goes.
+    // One entry is always served, regardless of its size.
     let mut builder = crate::CommandsBuilder::default();
     builder.push(&vec![0; 1 << 20]);
     let mut long = entry(3);
@@ -142,10 +142,10 @@ fn a_snapshot_stays_while_it_is_fetched() {
     shelf.put(at(1), Arc::new(snapshot(200, 2, None)));
     shelf.put(at(2), Arc::new(snapshot(300, 2, None)));
     assert!(has_chunk(&mut shelf, at(19_000), 1, 100));
-    assert!(!has_chunk(&mut shelf, at(3), 2, 200), "nobody fetched it");
+    assert!(!has_chunk(&mut shelf, at(3), 2, 200), "no peer was fetching it");
     assert!(has_chunk(&mut shelf, at(3), 2, 300));
     assert_eq!(pinned_from(&shelf, at(3)), Some(Index(101)));
-    // It counts from the last request.
+    // The TTL is measured from the last request.
     shelf.handle_timeout(at(38_000));
     assert!(has_chunk(&mut shelf, at(38_000), 1, 100));
     assert_eq!(shelf.poll_timeout(), Some(at(58_000)));
@@ -165,7 +165,7 @@ fn of_two_snapshots_in_transfer_the_older_stays_beside_the_latest() {
     assert!(has_chunk(&mut shelf, at(3), 1, 100));
     assert!(!has_chunk(&mut shelf, at(3), 2, 200));
     assert_eq!(position_of(&shelf.manifest(at(3), peer(2))), 300);
-    // The one who fetched the first is gone: the other's stays now.
+    // The first peer disconnects, so the second peer's snapshot can be retained.
     shelf.forget(&peer(1));
     assert!(!has_chunk(&mut shelf, at(4), 1, 100));
     shelf.put(at(5), Arc::new(snapshot(400, 2, None)));
@@ -205,9 +205,9 @@ fn who_restores_for_long_finds_the_log_above_its_snapshot_in_the_end() {
         });
         assert!(
             rounds.is_some(),
-            "restored for ever, each time in {restoring} ms"
+            "a restore that takes {restoring} ms never completes"
         );
-        // Another incarnation may have a faster machine.
+        // A new incarnation may run on faster hardware, so its TTL is reset.
         shelf.forget(&peer(1));
         shelf.manifest(at(now), peer(1));
         assert_eq!(pinned_from(&shelf, at(now + 20_000)), None);
@@ -225,17 +225,17 @@ fn a_pin_keeps_the_log_up_to_a_limit_of_bytes() {
     assert_eq!(keep(&shelf, 1), 101);
     assert_eq!(keep(&shelf, (64 << 20) / 900), 101);
     assert_eq!(keep(&shelf, (64 << 20) / 900 + 1), 1_001);
-    // One that needs less is kept where all together are too much.
+    // The smaller pin is honored if both together exceed the limit.
     shelf.put(at(1), Arc::new(snapshot(900, 2, None)));
     shelf.manifest(at(1), peer(2));
     assert_eq!(keep(&shelf, (64 << 20) / 900), 101);
     assert_eq!(keep(&shelf, (64 << 20) / 900 + 1), 901);
     assert_eq!(keep(&shelf, 64 << 20), 1_001);
-    // What lies above the cut is kept anyway, and after a while nothing for others.
+    // Entries above the wanted index are retained anyway, and expired pins retain nothing.
     assert_eq!(shelf.keep_from(at(10), Index(50), size(1)), Index(50));
     let later = shelf.keep_from(at(30_000), Index(1_001), size(1));
     assert_eq!(later, Index(1_001));
-    // Below what is there, nothing can be kept.
+    // Compacted entries cannot be pinned.
     let kept = shelf.keep_from(at(10), Index(1_001), |index| (index.0 > 500).then_some(1));
     assert_eq!(kept, Index(901));
 }

@@ -12,7 +12,7 @@ use crate::{Config, Generation, Index, Message, chunk_digest};
 
 const CHUNKS: u32 = 24;
 
-/// A source that has a snapshot at `index` and the log above it, up to 8,000.
+/// Returns a source with a snapshot at `index`, followed by the log up to index 8,000.
 fn compacted(number: u8, index: u64, flavour: Option<u8>) -> Source {
     Source::new(number, &truth(8_000), index + 1, 8_000)
         .with_snapshot(snapshot(index, CHUNKS, flavour))
@@ -36,7 +36,7 @@ fn where_entries_are_gone_a_snapshot_comes_first() {
     assert!(world.run(LIMIT));
     assert_eq!(world.have, 8_000);
     assert_eq!(world.restored, [snapshot(5_000, CHUNKS, None)]);
-    assert!(world.source(1).asked.is_empty(), "the leader was asked");
+    assert!(world.source(1).asked.is_empty(), "the leader received a request");
     let mut all = Vec::new();
     for number in 2..=4 {
         let chunks = world.source(number).chunks();
@@ -99,7 +99,7 @@ fn chunks_that_differ_from_member_to_member_come_from_one() {
     assert_eq!(
         world.restored,
         [snapshot(5_000, CHUNKS, Some(askeds[0]))],
-        "nothing is mixed"
+        "snapshots are not mixed"
     );
 }
 
@@ -115,7 +115,7 @@ fn members_that_name_the_same_chunks_share_the_work_in_any_case() {
 
 #[test]
 fn a_chunk_that_is_not_the_one_named_drops_its_source() {
-    // They claim that equal states have equal chunks, and it is not so.
+    // The state machine claims to be canonical, but is not.
     let sources = vec![
         compacted(1, 5_000, None),
         compacted(2, 5_000, Some(2)),
@@ -154,17 +154,17 @@ fn a_chunk_that_is_too_long_drops_its_source() {
 #[test]
 fn a_manifest_that_cannot_be_drops_its_source() {
     let lies: [Lie; 6] = [
-        ("beyond all logs", |answer| {
+        ("index out of range", |answer| {
             if let Message::Manifest(Some(manifest)) = answer {
                 manifest.position.index = Index(u64::MAX);
             }
         }),
-        ("another incarnation", |answer| {
+        ("another generation", |answer| {
             if let Message::Manifest(Some(manifest)) = answer {
                 manifest.generation = Generation(chunk_digest(b"another"));
             }
         }),
-        ("voters of later", |answer| {
+        ("configuration after the snapshot", |answer| {
             if let Message::Manifest(Some(manifest)) = answer {
                 manifest.configured_at = Index(6_001);
             }
@@ -283,7 +283,8 @@ fn who_lacked_a_snapshot_may_have_it_later() {
         true,
         vec![compacted(1, 5_000, None), compacted(2, 5_000, None)],
     );
-    // The other has named the snapshot, and loses it; and so does the leader, until it has it again.
+    // The follower loses the snapshot after sending its manifest. The leader loses it too, and both
+    // regain it later.
     let empty = || SnapshotShelf::new(&Config::default());
     while world.source(2).chunks().is_empty() {
         assert!(world.step());
@@ -319,8 +320,8 @@ fn a_snapshot_that_came_too_late_is_given_up() {
     assert_eq!(world.restored, []);
 }
 
-/// A member fetches from a leader that takes a snapshot each second and keeps the log of one second; a
-/// snapshot takes many. Whether it gets through within two minutes.
+/// Fetches from a leader that takes a snapshot every second and retains one second of log, while a
+/// transfer takes many seconds. Returns whether the catch-up completes within two minutes.
 fn gets_through(is_pinning: bool) -> (bool, World) {
     const PACE: u64 = 200;
     let truth = truth(PACE * 140);
@@ -355,10 +356,10 @@ fn a_member_slower_than_compaction_gets_through() {
     let (is_through, world) = gets_through(true);
     assert!(is_through, "at {} with {}", world.now, world.have);
     assert_eq!(world.restored.len(), 1);
-    // Without the pin there is no end.
+    // Without the pin, the catch-up never completes.
     let (is_through, _) = gets_through(false);
     assert!(
         !is_through,
-        "the schedule does not show what the pin is for"
+        "the schedule does not require the pin"
     );
 }

@@ -1,4 +1,5 @@
-//! Random worlds: whatever goes wrong, the member ends with the committed entries, in order.
+//! Randomized tests, which check that a member receives the committed entries in order under any
+//! faults.
 
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -88,7 +89,7 @@ fn whatever_goes_wrong_the_end_is_the_log() {
         restored += u32::from(!world.restored.is_empty());
         without_leader += u32::from(world.sources[&world.leader].asked.is_empty());
     }
-    // The worlds are of all kinds.
+    // The seeds cover runs with and without snapshots and leader requests.
     assert!((50..350).contains(&restored), "{restored}");
     assert!((20..380).contains(&without_leader), "{without_leader}");
 }

@@ -1,4 +1,4 @@
-//! One member that catches up, simulated sources, and the wire between them.
+//! Simulates one member that catches up, its sources and the network between them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -19,10 +19,10 @@ use crate::{
 
 pub(crate) const FETCHER: PeerId = PeerId::from_bytes([255; 32]);
 
-/// Entries that are asked for at a time.
+/// The number of entries per request.
 const BATCH: u64 = 512;
 
-/// How the gap is filled.
+/// Returns the catch-up settings for the tests.
 pub(crate) fn config() -> Config {
     Config {
         fetch_batch_size: BATCH as u32,
@@ -68,7 +68,8 @@ pub(crate) fn generation() -> Generation {
     genesis().generation()
 }
 
-/// The committed entry at `index`: of growing terms, now and then with commands of up to 4 KiB.
+/// Returns the committed entry at `index`. Terms increase, and every third entry has a command of
+/// up to 4 KiB.
 pub(crate) fn entry(index: u64) -> Entry {
     let payload = match index {
         1 => Payload::Genesis(Box::new(genesis())),
@@ -95,8 +96,8 @@ pub(crate) fn truth(len: u64) -> Rc<Vec<Entry>> {
     Rc::new((1..=len).map(entry).collect())
 }
 
-/// The snapshot at `index`. Every second chunk of the state is the same at all indexes; the others differ
-/// from member to member as well where a `flavour` is given.
+/// Returns the snapshot at `index`. Odd chunks are equal at all indexes. Even chunks depend on the
+/// index, and also differ between members if `flavour` is set.
 pub(crate) fn snapshot(index: u64, chunks: u32, flavour: Option<u8>) -> Snapshot {
     let chunks: Vec<_> = (0..chunks)
         .map(|number| match number % 2 {
@@ -119,23 +120,23 @@ pub(crate) fn snapshot(index: u64, chunks: u32, flavour: Option<u8>) -> Snapshot
     }
 }
 
-/// What is wrong with an answer, and how it is made so.
+/// A description of an invalid response, and the function that corrupts a valid one.
 pub(crate) type Lie = (&'static str, fn(&mut Message));
 
-/// What goes wrong with a source, and on the way to it and back.
+/// The faults of a source and its link.
 #[derive(Clone, Debug)]
 pub(crate) struct Faults {
-    /// Of 100 messages so many are lost.
+    /// The percentage of messages that are lost.
     pub(crate) lost: u32,
-    /// Of 100 messages so many come twice.
+    /// The percentage of messages that are duplicated.
     pub(crate) twice: u32,
-    /// Each message takes from so long to so long, in milliseconds.
+    /// The minimum and maximum message delay in milliseconds.
     pub(crate) delay: (u64, u64),
-    /// It answers nothing from here to there.
+    /// The interval in which the source does not respond.
     pub(crate) stalls: Option<(Instant, Instant)>,
-    /// It is gone from here to there, and is another member afterwards.
+    /// The interval in which the source is disconnected. It returns with a new incarnation.
     pub(crate) vanishes: Option<(Instant, Instant)>,
-    /// What it makes of its answers.
+    /// A function that corrupts the source's responses.
     pub(crate) lie: Option<fn(&mut Message)>,
 }
 
@@ -157,11 +158,11 @@ pub(crate) struct Source {
     truth: Rc<Vec<Entry>>,
     first_retained: Index,
     pub(crate) commit: Index,
-    /// What it has above its commit index: nothing that was ever committed.
+    /// The entries above the commit index, which are never committed.
     tail: Vec<Entry>,
     pub(crate) shelf: SnapshotShelf,
     pub(crate) faults: Faults,
-    /// All that it was asked, in the order in which it came.
+    /// All requests that the source has received, in order.
     pub(crate) asked: Vec<Message>,
     is_here: bool,
 }
@@ -227,8 +228,8 @@ impl Source {
         self
     }
 
-    /// Commits up to `commit`, puts `snapshot` on the shelf and drops the log below `wanted`, but for what
-    /// the shelf keeps if `is_pinning`.
+    /// Commits up to `commit`, caches `snapshot` and compacts the log below `wanted`. Pinned
+    /// entries are retained if `is_pinning` is set.
     pub(crate) fn compact(
         &mut self,
         now: Instant,
@@ -261,7 +262,7 @@ impl Source {
             Message::FetchChunk { position, number } => {
                 self.shelf.chunk(now, FETCHER, position, number)
             }
-            ref other => panic!("{other:?} is no request"),
+            ref other => panic!("{other:?} is not a request"),
         };
         if let Some(lie) = self.faults.lie {
             lie(&mut answer);
@@ -269,7 +270,7 @@ impl Source {
         answer
     }
 
-    /// Firsts of the pieces it was asked for.
+    /// Returns the first index of each requested range.
     pub(crate) fn firsts(&self) -> BTreeSet<u64> {
         let firsts = self.asked.iter().filter_map(|message| match message {
             Message::Fetch { first, .. } => Some(first.0),
@@ -278,7 +279,7 @@ impl Source {
         firsts.collect()
     }
 
-    /// Chunks it was asked for.
+    /// Returns the numbers of the requested chunks.
     pub(crate) fn chunks(&self) -> Vec<u32> {
         let numbers = self.asked.iter().filter_map(|message| match message {
             Message::FetchChunk { number, .. } => Some(*number),
@@ -289,11 +290,11 @@ impl Source {
 }
 
 enum Happening {
-    /// A message comes to this source, which must still be this member.
+    /// A request arrives at a source, unless its incarnation has changed.
     Asked(Member, Message),
-    /// A message comes from it.
+    /// A response arrives from a source.
     Answered(Member, Message),
-    /// Bonds have changed.
+    /// The bonds have changed.
     Bonds,
 }
 
@@ -303,13 +304,13 @@ pub(crate) struct World {
     pub(crate) sources: BTreeMap<PeerId, Source>,
     pub(crate) leader: PeerId,
     pub(crate) truth: Rc<Vec<Entry>>,
-    /// All up to here was handed over.
+    /// The last yielded index.
     pub(crate) have: u64,
-    /// The snapshots that were.
+    /// The yielded snapshots.
     pub(crate) restored: Vec<Snapshot>,
-    /// When who was asked for what, to compare runs.
+    /// The time, addressee and contents of each request, for comparing runs.
     pub(crate) trace: Vec<(Instant, PeerId, Message)>,
-    /// The most requests that were with one source and neither answered nor lost.
+    /// The peak number of outstanding requests at one source.
     pub(crate) most_at_one: usize,
     at_source: BTreeMap<PeerId, usize>,
     wire: BTreeMap<(Instant, u64), Happening>,
@@ -318,8 +319,8 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// `leader` is one of `sources`; the member has all up to `have` and lacks what the leader has
-    /// committed above.
+    /// Creates a simulation in which the member has the entries up to `have` and lacks the rest of
+    /// the leader's committed log. `leader` must be one of `sources`.
     pub(crate) fn new(
         seed: u64,
         truth: &Rc<Vec<Entry>>,
@@ -395,7 +396,7 @@ impl World {
         }
     }
 
-    /// Takes all that the catch-up gives, and checks it.
+    /// Drains and checks the outputs of the catch-up.
     fn drain(&mut self) {
         while let Some(gained) = self.catch_up.poll_gained() {
             match gained {
@@ -428,9 +429,9 @@ impl World {
                 assert!(last.0 <= self.have + PIECES_MAX as u64 * BATCH);
             }
             let Some(source) = self.sources.get(&peer) else {
-                panic!("{peer:?} is no source");
+                panic!("{peer:?} is not a source");
             };
-            assert!(source.is_here, "only those that are bonded are asked");
+            assert!(source.is_here, "requests only go to bonded sources");
             let (to, faults) = (source.member, source.faults.clone());
             let at_source = self.at_source.entry(peer).or_default();
             *at_source += 1;
@@ -439,7 +440,7 @@ impl World {
         }
     }
 
-    /// Goes on until something has happened; whether anything has.
+    /// Processes the next event. Returns `false` if there is none.
     pub(crate) fn step(&mut self) -> bool {
         let due = self.catch_up.poll_timeout();
         let next = self.wire.first_key_value().map(|((at, _), _)| *at);
@@ -448,7 +449,7 @@ impl World {
         };
         assert!(
             now > self.now || next.is_some_and(|next| next <= now) || due == Some(self.now),
-            "time stands still"
+            "time does not advance"
         );
         self.now = now.max(self.now);
         if next.is_some_and(|next| next <= now) {
@@ -458,7 +459,7 @@ impl World {
         } else {
             self.catch_up.handle_timeout(self.now);
             let again = self.catch_up.poll_timeout();
-            assert!(again.is_none_or(|again| again > self.now), "it is over");
+            assert!(again.is_none_or(|again| again > self.now), "the expired deadline is still pending");
         }
         self.drain();
         true
@@ -503,7 +504,7 @@ impl World {
         }
     }
 
-    /// Hands the catch-up an answer of `from`.
+    /// Delivers a response from `from` to the catch-up.
     pub(crate) fn deliver(&mut self, from: PeerId, message: Message) {
         if let Some(at_source) = self.at_source.get_mut(&from) {
             *at_source = at_source.saturating_sub(1);
@@ -529,7 +530,7 @@ impl World {
                 number,
                 bytes,
             } => self.catch_up.chunk(now, from, position, number, bytes),
-            other => panic!("{other:?} is no answer"),
+            other => panic!("{other:?} is not a response"),
         }
     }
 
@@ -544,7 +545,7 @@ impl World {
             .sources_changed(self.now, &present, self.leader);
     }
 
-    /// Tells the catch-up where the leader is by now.
+    /// Reports the leader's current log bounds to the catch-up.
     pub(crate) fn leader_speaks(&mut self) {
         let leader = &self.sources[&self.leader];
         let (commit, first_retained) = (leader.commit, leader.first_retained);
@@ -552,7 +553,7 @@ impl World {
         self.drain();
     }
 
-    /// Goes on until the member has all, or time is up; whether it has.
+    /// Runs until the catch-up completes or `limit` elapses. Returns whether it has completed.
     pub(crate) fn run(&mut self, limit: Duration) -> bool {
         let end = self.now + limit;
         while !self.catch_up.is_complete() && self.now < end && self.step() {}

@@ -1,4 +1,4 @@
-//! A consumer in whatever happens.
+//! A property test of the consumer with random inputs.
 
 use proptest::prelude::*;
 
@@ -39,9 +39,9 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 proptest! {
-    /// Whatever happens: no producer has two attempts at once, none is asked that is not named and accepted,
-    /// subscriptions end when it no longer is accepted, and the events say exactly who is
-    /// subscribed.
+    /// No producer has two concurrent attempts, and only listed and accepted producers are tried. A
+    /// subscription ends when its producer is no longer accepted, and the events match the active
+    /// subscriptions.
     #[test]
     fn one_attempt_per_wanted_producer_and_events_that_agree(
         steps in steps(),
@@ -184,7 +184,7 @@ proptest! {
             }
             prop_assert!(open.values().all(|peer| !unwanted.contains(peer)));
             prop_assert!(told.iter().all(|peer| open.values().any(|of| of == peer)));
-            // Nobody who is wanted is forgotten: each is asked, subscribed, or waited for.
+            // The state machine tracks every listed and accepted producer.
             prop_assert_eq!(
                 machine.producers().filter(|(peer, _)| wanted.contains(peer)).count(),
                 wanted.len()

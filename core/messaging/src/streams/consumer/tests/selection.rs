@@ -30,7 +30,7 @@ fn the_best_producers_are_asked_and_who_fails_is_replaced_by_the_next_best() {
         [unsubscribed(2), subscribe(3, 1)]
     );
     handle(&mut machine, now, subscribed(3, LIFE, 0));
-    // Those that have failed are on standby once their back-off is over.
+    // Failed producers return to standby after their backoff.
     while machine
         .producers()
         .any(|(_, state)| matches!(state, State::BackingOff { .. }))
@@ -86,20 +86,21 @@ fn a_consumer_goes_over_only_to_who_is_clearly_better_twice_in_a_row() {
     };
     let both = [candidate(1), at_cost(2, 0)];
     named(&mut machine, Instant::ZERO, &both);
-    // Not by enough; then once only; then twice.
+    // The second producer is better within the margin, or in only one review. Then it is better
+    // twice in a row.
     for answer in [[(1, 100), (2, 90)], [(1, 100), (2, 50)], [(1, 60), (2, 50)]] {
         assert_eq!(review(&mut machine, &answer).1, []);
     }
     assert_eq!(review(&mut machine, &[(1, 100), (2, 50)]).1, []);
     let (now, outputs) = review(&mut machine, &[(1, 100), (2, 60)]);
     assert_eq!(outputs, [subscribe(1, 2)]);
-    // The one it had sends on until the other one does.
+    // The old subscription continues until the new one is accepted.
     assert_eq!(machine.state(&peer(1)), Some(State::Subscribed));
     assert_eq!(
         handle(&mut machine, now, subscribed(1, LIFE, 0)),
         [told_subscribed(2), Output::Leave(AttemptId(0))]
     );
-    // It ends in good time, or is not waited for.
+    // The old subscription is cancelled if it does not end in time.
     let left = machine.poll_timeout().unwrap().0;
     let mut late = now;
     let mut outputs = Vec::new();
@@ -158,7 +159,7 @@ fn a_producer_that_is_too_far_away_is_left_and_one_that_is_about_to_end_is_not()
     assert_eq!(machine.state(&peer(1)), Some(State::Subscribed));
     assert_eq!(machine.state(&peer(2)), None);
     handle(&mut machine, now, lost(1, span(LIFE, 0, 4)));
-    // It is near again.
+    // The producer is in range again.
     assert_eq!(
         named(&mut machine, now, &[candidate(2)]),
         [subscribe_at(2, 2, Beginning::At(place(4)))]

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 
 use super::*;
 
-/// A price as people write it.
+/// A price with a common but faulty `Ord` implementation, which panics on `NaN`.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 struct Price(f64);
 
@@ -22,7 +22,7 @@ impl Ord for Price {
     }
 }
 
-/// Keys of two kinds, each with an order, and without one together.
+/// A key with two variants that are each ordered but cannot be compared with each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Fruit {
     Apple(u8),
@@ -77,7 +77,7 @@ fn a_key_that_has_no_order_is_not_sent() {
 
 #[test]
 fn who_cannot_order_what_others_can_stops_and_no_other() {
-    /// The same type, mended.
+    /// A version of `Price` with a total order.
     mod mended {
         use super::{Deserialize, Ordering, Serialize};
         #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -121,12 +121,12 @@ fn keys_that_have_no_order_together_are_refused_by_all_alike() {
         );
         let apples: Vec<_> = (0..200).map(Fruit::Apple).collect();
         assert_eq!(commit(&mut members, &apples), None);
-        // One member's structure has come about in another way.
+        // Restoring a snapshot gives one member a differently shaped tree.
         members.restore(1, 0, 100);
         let some = [Fruit::Apple(220), pear];
         assert_eq!(commit(&mut members, &some), Some(Outcome::Unordered));
         assert_eq!(commit(&mut members, &[pear]), Some(Outcome::Unordered));
-        assert_eq!(len(members.seen(1)), 200, "nothing of it was applied");
+        assert_eq!(len(members.seen(1)), 200, "no part of the rejected batches should be applied");
         assert_eq!(commit(&mut members, &[Fruit::Apple(221)]), None);
         members.are_level();
     }

@@ -1,0 +1,74 @@
+//! Measures how long nodes behind real NATs take to connect through a relay and to switch to a
+//! direct path. `.ci/nats` sets up the NATs.
+
+use std::error::Error;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use clap::Parser;
+use mainline::Testnet;
+use smalti::discovery::BootstrapPeer;
+use smalti::network::PeerPath;
+use smalti::{Network, standalone};
+use tokio::time::{Instant, sleep, timeout};
+
+/// Run a relay, or a node that connects to another node through it
+#[derive(Parser)]
+struct Options {
+    /// The address to listen on
+    #[arg(long)]
+    listen: SocketAddr,
+    /// The relay to use; without this option, the node is a relay
+    #[arg(long)]
+    relay: Option<BootstrapPeer>,
+    /// Run a private DHT of ten nodes instead of BitTorrent's until killed, and print its addresses
+    #[arg(long)]
+    directory: bool,
+    /// How long to wait for a direct path, in seconds
+    #[arg(long, default_value_t = 10)]
+    seconds: u64,
+}
+
+#[tokio::main(worker_threads = 2)]
+async fn main() -> Result<(), Box<dyn Error>> {
+    let options = Options::parse();
+    if let (true, IpAddr::V4(address)) = (options.directory, options.listen.ip()) {
+        let start = move || Testnet::builder(10).bind_address(address).build();
+        let directory = tokio::task::spawn_blocking(start).await??;
+        println!("{}", directory.bootstrap.join(","));
+        return std::future::pending().await;
+    }
+    let builder = Network::builder("ways").no_auto_bootstrap();
+    let builder = builder.with_addresses([options.listen]);
+    let Some(relay) = options.relay else {
+        let network = builder.with_relaying().build().await?;
+        println!("{}", network.local().addr());
+        return Ok(standalone::run(&network).await?);
+    };
+    let network = builder.with_bootstrap(relay.clone()).build().await?;
+    let mut catalog = network.discovery().catalog_watch();
+    let other = catalog
+        .wait_for(|catalog| catalog.peers_count() == 2)
+        .await?;
+    let other = other.peers().find(|peer| Some(*peer.id()) != relay.id);
+    let other = *other.ok_or("the relay has an unexpected id")?.id();
+
+    let met = Instant::now();
+    network.inspect(other).await?;
+    println!("connected after {} ms", met.elapsed().as_millis());
+    let straight = async {
+        while !matches!(network.path_to(other), Some(PeerPath::Direct(_))) {
+            // An idle connection does not look for a direct path.
+            let _ = timeout(Duration::from_millis(100), network.inspect(other)).await;
+            sleep(Duration::from_millis(2)).await;
+        }
+    };
+    match timeout(Duration::from_secs(options.seconds), straight).await {
+        Ok(()) => println!("direct after {} ms", met.elapsed().as_millis()),
+        Err(_) => println!("relayed"),
+    }
+    // The other node may still be looking for a direct path.
+    sleep(Duration::from_secs(1)).await;
+    network.shutdown().await;
+    Ok(())
+}
