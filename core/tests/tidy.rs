@@ -153,7 +153,7 @@ fn root_module(name: &str) -> &str {
 }
 
 #[test]
-fn raft_knows_neither_the_replica_nor_the_group() {
+fn raft_does_not_import_from_replica_or_group() {
     for (folder, above) in [
         ("common", &["raft", "replica", "group"][..]),
         ("raft", &["replica", "group"]),
@@ -175,7 +175,7 @@ fn raft_knows_neither_the_replica_nor_the_group() {
 /// The table at the top of the `raft` module maps each section of the paper to functions and test
 /// scripts.
 #[test]
-fn the_map_of_raft_is_right() {
+fn raft_module_table_names_existing_functions_and_scripts() {
     let sources = files("core/consensus/src/raft", &[".rs"]);
     let map = sources
         .iter()
@@ -219,7 +219,7 @@ fn core_touches_neither_files_nor_sockets_nor_the_process() {
 }
 
 #[test]
-fn nothing_is_left_for_later() {
+fn no_unfinished_work_markers() {
     // The words are split, so that this file does not match them.
     let words = [
         concat!("TO", "DO"),
@@ -247,7 +247,7 @@ fn no_registry_is_named() {
 }
 
 #[test]
-fn source_files_have_one_job() {
+fn source_files_are_within_the_line_limit() {
     let code = |text: &str| {
         let is_code = |line: &&str| *line != "#[cfg(test)]";
         let is_comment = |line: &str| line.trim_start().starts_with("//");
@@ -276,7 +276,7 @@ fn rust_blocks_of_the_book_are_compiled() {
 }
 
 #[test]
-fn every_package_takes_the_lints_of_the_workspace() {
+fn every_package_inherits_the_workspace_lints() {
     for File { path, text } in files(".", &["/Cargo.toml"]) {
         assert!(
             text.contains("\n[workspace]\n") || text.contains("[lints]\nworkspace = true"),
@@ -286,7 +286,7 @@ fn every_package_takes_the_lints_of_the_workspace() {
 }
 
 #[test]
-fn every_page_of_the_book_is_listed_and_every_link_leads_somewhere() {
+fn book_pages_are_listed_and_their_links_resolve() {
     let pages = files("docs/src", &[".md"]);
     let mut listed = BTreeSet::new();
     for File { path, text } in &pages {
@@ -310,7 +310,7 @@ fn every_page_of_the_book_is_listed_and_every_link_leads_somewhere() {
 }
 
 #[test]
-fn links_of_the_pages_beside_the_code_lead_somewhere() {
+fn links_in_top_level_pages_resolve() {
     for page in [
         "README.md",
         "CONTRIBUTING.md",
@@ -341,7 +341,7 @@ fn messages_that_the_book_explains_exist() {
 
 /// Rejects project-specific jargon that has a standard equivalent.
 #[test]
-fn the_words_are_those_of_the_field() {
+fn sources_use_standard_terminology() {
     let words = [
         (
             concat!("group stands", " still"),

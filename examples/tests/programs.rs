@@ -70,7 +70,7 @@ async fn nodes_join_through_a_bootstrap_node() {
 }
 
 #[test]
-fn commands_are_spans_within_those_of_the_application() {
+fn command_spans_are_children_of_application_spans() {
     let output = std::process::Command::new(example("telemetry")).output();
     let output = output.expect("failed to start the example; run `cargo build --examples`");
     let printed = String::from_utf8_lossy(&output.stdout);
@@ -108,7 +108,7 @@ fn participant(nickname: &str, room: &str) -> InTerminal {
 }
 
 #[test]
-fn participants_see_what_was_said_before_they_came_and_who_is_there() {
+fn chat_shows_history_and_online_users() {
     let room = format!("test {}", std::process::id());
     let mut alice = participant("Alice", &room);
     alice.sees(&[&room, "1 here"], &[]);

@@ -22,48 +22,48 @@ const GROUPS: usize = 300;
 const LEN_MAX: usize = 256;
 
 #[test]
-fn decoders_hold_for_inputs_of_a_seed() {
+fn wire_decode_passes_random_inputs() {
     run_drawn(wire_decode::run, &wire_decode::seeds(), DECODED);
 }
 
 #[test]
-fn tokens_hold_for_inputs_of_a_seed() {
+fn ticket_parse_passes_random_inputs() {
     run_drawn(ticket_parse::run, &ticket_parse::seeds(), READ);
 }
 
 #[test]
-fn schemas_hold_for_inputs_of_a_seed() {
+fn schema_read_passes_random_inputs() {
     run_drawn(schema_read::run, &schema_read::seeds(), READ);
 }
 
 #[test]
-fn merging_holds_for_inputs_of_a_seed() {
+fn catalog_merge_passes_random_inputs() {
     run_drawn(catalog_merge::run, &catalog_merge::seeds(), SCRIPTS);
 }
 
 #[test]
-fn bonds_hold_for_inputs_of_a_seed() {
+fn bonds_passes_random_inputs() {
     run_drawn(bonds::run, &bonds::seeds(), READ);
 }
 
 #[test]
-fn the_overlay_holds_for_inputs_of_a_seed() {
+fn overlay_passes_random_inputs() {
     run_drawn(overlay::run, &overlay::seeds(), SCRIPTS);
 }
 
 #[test]
-fn collections_hold_for_inputs_of_a_seed() {
+fn collections_passes_random_inputs() {
     run_drawn(collections::run, &collections::seeds(), READ);
 }
 
 #[test]
-fn groups_hold_for_inputs_of_a_seed() {
+fn raft_passes_random_inputs() {
     run_drawn(raft::run, &raft::seeds(), GROUPS);
 }
 
 /// A random script rarely creates a group, so this test appends random actions to a seed that does.
 #[test]
-fn groups_that_are_created_hold_for_acts_of_a_seed() {
+fn raft_passes_random_actions_after_group_creation() {
     let seeds = raft::seeds();
     let mut rng = ChaCha8Rng::seed_from_u64(2);
     for _ in 0..GROUPS {
@@ -78,27 +78,27 @@ fn groups_that_are_created_hold_for_acts_of_a_seed() {
 }
 
 #[test]
-fn recovery_holds_for_inputs_of_a_seed() {
+fn storage_recovery_passes_random_inputs() {
     run_drawn(storage_recovery::run, &storage_recovery::seeds(), FILES);
 }
 
 #[test]
-fn control_messages_hold_for_inputs_of_a_seed() {
+fn control_messages_passes_random_inputs() {
     run_drawn(control_messages::run, &control_messages::seeds(), DECODED);
 }
 
 #[test]
-fn registrations_hold_for_inputs_of_a_seed() {
+fn registrations_passes_random_inputs() {
     run_drawn(registrations::run, &registrations::seeds(), SCRIPTS);
 }
 
 #[test]
-fn schema_walkers_hold_for_inputs_of_a_seed() {
+fn schema_walk_passes_random_inputs() {
     run_drawn(schema_walk::run, &schema_walk::seeds(), GROUPS);
 }
 
 #[test]
-fn stored_files_hold_for_inputs_of_a_seed() {
+fn stored_files_passes_random_inputs() {
     run_drawn(stored_files::run, &stored_files::seeds(), READ);
 }
 

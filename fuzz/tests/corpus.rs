@@ -13,7 +13,7 @@ const REWRITE: &str = "SMALTI_REWRITE_CORPUS";
 const PREFIX: &str = "seed-";
 
 #[test]
-fn the_committed_seeds_are_those_of_this_version() {
+fn committed_seeds_match_this_version() {
     let is_rewriting = env::var_os(REWRITE).is_some();
     for Target { name, seeds, .. } in TARGETS {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR"))

@@ -314,7 +314,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_of_full_length_fits() {
+    fn full_slot_fits_in_one_dht_item() {
         let writer = Writer::new(&DhtKeys {
             signing: [3; 32],
             sealing: [3; 32],

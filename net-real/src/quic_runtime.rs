@@ -447,7 +447,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn work_for_which_there_is_no_thread_is_dropped_and_not_done_later() {
+    fn work_is_dropped_and_never_runs_if_no_thread_can_be_spawned() {
         let (held, mut kept) = (Arc::new(()), None);
         let work = held.clone();
         let run = Box::new(move || panic!("{work:?} ran although spawning failed"));

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_two_random_values_are_alike() {
+    fn random_values_differ() {
         assert_ne!(NetworkId::random(), NetworkId::random());
         assert_ne!(SecretKey::random().peer_id(), SecretKey::random().peer_id());
         assert_ne!(GroupKey::random().as_bytes(), GroupKey::random().as_bytes());

@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn at_one_time_only_a_clients_own_operations_are_ordered() {
+    fn equal_timestamps_order_only_operations_of_the_same_client() {
         let mut history = History::new();
         let first = history.call(A, 'a', at(0));
         history.returned(first, (), at(5));
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn what_certainly_failed_is_left_out() {
+    fn failed_operations_are_omitted() {
         let mut history = History::<_, ()>::new();
         let id = history.call(A, 'a', at(0));
         history.failed(id);

@@ -187,7 +187,7 @@ pub(crate) mod tests {
 
     #[test]
     #[cfg(unix)]
-    fn the_process_ends_although_its_last_words_cannot_be_written() {
+    fn interrupt_terminates_the_process_even_if_stderr_is_blocked() {
         let told = told_when_interrupted(|| {
             let _last_words = LastWords::are(|| "never read".to_owned());
             let _taken = std::io::stderr().lock();
@@ -197,7 +197,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn seeds_go_on_from_the_lowest_that_has_not_ended() {
+    fn resume_hint_starts_at_the_lowest_incomplete_seed() {
         let mut results = Results::of(5..9);
         for (seed, has_passed, told) in [
             (6, true, "1 seeds passed; resume with S=5..9"),
@@ -211,7 +211,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn of_many_failures_the_first_are_named() {
+    fn only_the_first_failed_seeds_are_listed() {
         let mut results = Results::of(0..100);
         (0..12).for_each(|seed| results.note(seed, false));
         let told = results.to_string();

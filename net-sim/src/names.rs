@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_give_way_to_names_whole_and_short() {
+    fn full_and_short_ids_are_replaced_with_host_names() {
         let [ann, bob] = [[0xa1; 32], [0xb2; 32]].map(PeerId::from_bytes);
         let names = Names::new([(ann, "ann"), (bob, "bob")].into_iter());
         let text = format!("{} follows {ann}, not c3c3c3c3c3", bob.short());

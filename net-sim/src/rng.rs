@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn chances_come_out_as_often_as_asked() {
+    fn chance_matches_the_requested_probability() {
         let mut rng = Streams::new(3).stream("chance");
         let hits = (0..100_000).filter(|_| chance(&mut rng, 250_000)).count();
         assert!((24_000..26_000).contains(&hits), "{hits}");
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn the_exponential_has_the_mean_and_the_tail_that_it_claims() {
+    fn exponential_has_the_documented_mean_and_tail() {
         let mut rng = Streams::new(4).stream("exponential");
         let draws: Vec<u64> = (0..100_000).map(|_| exponential(&mut rng, 1_000)).collect();
         let mean = draws.iter().sum::<u64>() / 100_000;

@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_are_read_as_rust_writes_them() {
+    fn ranges_are_parsed_in_rust_syntax() {
         for (text, range) in [
             ("0..1000", 0..1000),
             ("7", 7..8),
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_range_is_refused_with_a_reason() {
+    fn invalid_ranges_are_rejected_with_a_reason() {
         for (text, reason) in [
             ("", "'' is not a number"),
             ("x..3", "'x' is not a number"),

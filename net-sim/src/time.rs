@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn jumps_move_the_wall_clock_alone() {
+    fn jumps_move_only_the_wall_clock() {
         let mut clock = NodeClock::new();
         let now = SimTime::from_nanos(5_000);
         clock.jump(-1_000_000);

@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn order_content_and_number_of_events_all_show() {
+    fn hash_depends_on_order_content_and_number_of_events() {
         let hash = trace_of([1, 2, 3]).hash();
         assert_ne!(trace_of([2, 1, 3]).hash(), hash);
         assert_ne!(trace_of([1, 2, 4]).hash(), hash);
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_lines_asked_for_are_kept() {
+    fn only_the_requested_lines_are_recorded() {
         let mut trace = Trace::new();
         trace.record_lines(3..5);
         for value in 0..10 {

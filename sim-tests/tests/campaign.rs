@@ -37,7 +37,7 @@ fn is_the_same_in_two_processes(scenario: &str, nodes: &str) {
 }
 
 #[test]
-fn hosts_find_each_other() {
+fn hosts_discover_each_other() {
     passes("discovery-converges", "8", "0..3");
 }
 
@@ -67,17 +67,17 @@ fn groups_survive_deployments() {
 }
 
 #[test]
-fn machines_agree_at_some_scale() {
+fn overlay_converges_at_scale() {
     passes("overlay-scale", "60", "0..3");
 }
 
 #[test]
-fn machines_survive_churn() {
+fn overlay_survives_churn() {
     passes("overlay-churn", "16", "0..6");
 }
 
 #[test]
-fn machines_agree_for_an_hour() {
+fn overlay_stays_converged_for_an_hour() {
     passes("overlay-steady", "4", "0..3");
 }
 
@@ -90,22 +90,22 @@ fn groups_survive_chaos() {
 }
 
 #[test]
-fn groups_run_the_same_in_two_processes() {
+fn raft_is_deterministic_across_processes() {
     is_the_same_in_two_processes("raft-chaos", "5");
 }
 
 #[test]
-fn whole_nodes_run_the_same_in_two_processes() {
+fn full_nodes_are_deterministic_across_processes() {
     is_the_same_in_two_processes("streams-deliver", "5");
 }
 
 #[test]
-fn machines_run_the_same_in_two_processes() {
+fn overlay_is_deterministic_across_processes() {
     is_the_same_in_two_processes("overlay-churn", "12");
 }
 
 #[test]
-fn seeds_run_the_same_beside_others() {
+fn parallel_runs_are_deterministic() {
     let output = campaign(&[
         "check-determinism",
         "overlay-churn",
@@ -125,7 +125,7 @@ fn seeds_run_the_same_beside_others() {
 }
 
 #[test]
-fn an_unknown_scenario_is_refused_with_a_list_of_those_there_are() {
+fn unknown_scenario_error_lists_available_scenarios() {
     let output = campaign(&["run", "overlay-scales"]);
     assert_eq!(output.status.code(), Some(2));
     let text = text(&output);
@@ -136,7 +136,7 @@ fn an_unknown_scenario_is_refused_with_a_list_of_those_there_are() {
 }
 
 #[test]
-fn the_help_tells_of_every_command_and_option() {
+fn help_lists_every_command_and_option() {
     let help = text(&campaign(&["--help"]));
     for word in ["list", "run", "replay", "check-determinism", "exit code"] {
         assert!(help.contains(word), "{help} lacks {word}");

@@ -84,7 +84,7 @@ fn beating(seed: u64, nats: &[Option<Nat>], heard: &Heard) -> Simulation {
 }
 
 #[test]
-fn hosts_behind_all_kinds_of_routers_hear_each_other_and_most_need_no_relay() {
+fn hosts_behind_all_nat_types_connect_and_most_get_a_direct_path() {
     use Nat::{AddressRestricted, FullCone, PortRestricted, Symmetric};
     let mut nats = vec![None];
     nats.extend([FullCone, AddressRestricted, PortRestricted, PortRestricted].map(Some));
@@ -147,20 +147,20 @@ fn are_heard_again(nats: [Option<Nat>; 3], strike: fn(&Control, &'static str)) {
 }
 
 #[test]
-fn a_host_whose_router_forgets_it_is_heard_again() {
+fn host_reconnects_after_its_nat_drops_mappings() {
     let nats = [Nat::PortRestricted, Nat::Symmetric, Nat::PortRestricted];
     are_heard_again(nats.map(Some), Control::forget_mappings);
 }
 
 #[test]
-fn a_host_that_has_moved_to_another_network_is_heard_again() {
+fn host_reconnects_after_moving_to_another_network() {
     are_heard_again([None; 3], Control::relocate);
     let nats = [None, Some(Nat::PortRestricted), None];
     are_heard_again(nats, Control::relocate);
 }
 
 #[test]
-fn a_host_is_dialled_where_relays_see_it() {
+fn host_is_dialled_at_the_address_that_relays_observe() {
     let is_reached = Rc::new(RefCell::new(false));
     let reached = is_reached.clone();
     let simulation = beating(5, &[Some(Nat::FullCone)], &Heard::default()).over_quic();
@@ -200,7 +200,7 @@ async fn ask_at_once(network: Network, relay: PeerId, answers: Rc<Cell<usize>>) 
 }
 
 #[test]
-fn hosts_that_start_together_reach_each_other_at_the_first_try() {
+fn hosts_that_start_together_connect_at_the_first_attempt() {
     let simulation = |seed| {
         let answers = Rc::new(Cell::new(0));
         let mut simulation = beating(seed, &[], &Heard::default());
@@ -257,7 +257,7 @@ async fn write(network: Network, place: usize, written: Rc<RefCell<Written>>) ->
 }
 
 #[test]
-fn no_command_is_lost_while_relays_crash_and_routers_forget() {
+fn no_write_is_lost_while_relays_crash_and_nats_drop_mappings() {
     at_both_depths(|seed| {
         let written: Rc<RefCell<Written>> = Rc::default();
         let mut simulation = Simulation::new(seed).duration(Duration::from_secs(180));

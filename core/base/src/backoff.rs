@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn delays_double_up_to_the_cap_and_keep_to_their_jitter() {
+    fn delays_double_up_to_the_cap_within_the_jitter() {
         let mut rng = ChaCha8Rng::seed_from_u64(1);
         let backoff =
             Backoff::new(Duration::from_millis(100), Duration::from_secs(1), 0.5).unwrap();
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn impossible_delays_are_refused() {
+    fn invalid_backoff_parameters_are_rejected() {
         let second = Duration::from_secs(1);
         assert!(Backoff::new(Duration::ZERO, second, 0.0).is_err());
         assert!(Backoff::new(second * 2, second, 0.0).is_err());

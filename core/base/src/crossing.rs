@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn of_crossing_dials_both_ends_keep_the_one_of_the_smaller_id() {
+    fn simultaneous_dials_keep_the_connection_of_the_smaller_id() {
         let dialled = candidate(RUN, Side::Dialer);
         let accepted = candidate(RUN, Side::Acceptor);
         assert_eq!(decide(SMALL, GREAT, dialled, accepted), Verdict::RetireNew);
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_dial_of_the_same_end_replaces_the_first() {
+    fn second_dial_from_the_same_side_replaces_the_first() {
         for side in [Side::Dialer, Side::Acceptor] {
             let both = candidate(RUN, side);
             assert_eq!(decide(SMALL, GREAT, both, both), Verdict::RetireOld);
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restarted_peer_replaces_its_former_run_at_once() {
+    fn peer_restart_closes_the_old_connection() {
         for old in [Side::Dialer, Side::Acceptor] {
             for new in [Side::Dialer, Side::Acceptor] {
                 let verdict = decide(SMALL, GREAT, candidate(RUN, old), candidate(NEXT_RUN, new));

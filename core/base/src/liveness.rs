@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn the_patience_follows_the_longest_recent_gap() {
+    fn suspicion_threshold_follows_the_longest_recent_gap() {
         let mut it = Harness::new(detector(), Traffic::Heartbeats);
         for expected in [5, 12, 20] {
             assert_eq!(it.ticks_until_suspected(), expected);
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_ends_a_suspicion_and_does_not_extend_the_patience() {
+    fn restart_clears_suspicion_and_resets_the_threshold() {
         let mut it = Harness::new(detector(), Traffic::Heartbeats);
         it.wait(10);
         it.receive();

@@ -31,7 +31,7 @@ enum Tree {
 }
 
 #[test]
-fn the_format_is_that_of_serde_json() {
+fn format_matches_serde_json() {
     let trees = vec![
         Tree::Newtype(Newtype(i128::MIN)),
         Tree::Tuple(u128::MAX, 'é', (), [true, false]),

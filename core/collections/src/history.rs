@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_are_found_by_the_index_above_which_they_are_asked_for() {
+    fn above_finds_the_first_entry_after_an_index() {
         let history = history(&[2, 2, 5]);
         let above = [0, 1, 2, 4, 5, 9].map(|index| history.above(Index(index)));
         assert_eq!(above, [0, 0, 2, 2, 3, 3].map(Some));
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_much_goes_and_leaves_a_gap() {
+    fn eviction_leaves_a_gap() {
         let mut history = history(&[1]);
         history.push(Index(2), 1, vec![0; CHANGES_MAX]);
         assert_eq!(
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_much_at_once_is_not_made() {
+    fn changes_beyond_the_limit_are_not_constructed() {
         let mut made = 0;
         let mut noted = Noted::new(|_| 1 << 20);
         for _ in 0..100 {
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn another_state_is_a_gap_for_who_has_followed_up_to_it() {
+    fn restart_is_a_gap_for_a_caught_up_reader() {
         let mut history = history(&[1, 2]);
         let followed = history.end();
         history.restart();
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_seen_the_other_state_misses_nothing_after_it() {
+    fn reader_of_the_restored_state_misses_no_later_change() {
         let mut history = history(&[1, 2]);
         history.restart();
         assert_eq!(history.above(Index(9)), None);

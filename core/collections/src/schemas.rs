@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn schemas_without_values_go_where_there_are_many() {
+    fn unused_schemas_are_evicted_at_the_limit() {
         let mut schemas = Schemas::default();
         for len in 0..8 {
             schemas = introduce(&schemas, len, []).unwrap();
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn there_are_no_more_schemas_than_numbers() {
+    fn schema_count_is_limited_to_256() {
         let mut schemas = Schemas::default();
         for len in 0..=u8::MAX {
             schemas = introduce(&schemas, len, 0..=u8::MAX).unwrap();
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn a_schema_that_is_not_what_it_is_called_is_refused() {
+    fn schema_with_wrong_fingerprint_is_rejected() {
         let types = Types::new::<u8>(Vec::new());
         let introduction = types.introduction(&Schemas::default(), None);
         let names = (types.fingerprints.keys, fingerprint_of(3));

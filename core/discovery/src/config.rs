@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn tags_and_bootstrap_peers_add_up() {
+    fn tags_and_bootstrap_peers_accumulate() {
         let peer: PeerAddr = format!("{}@127.0.0.1:1", "0".repeat(64)).parse().unwrap();
         let config = Config::builder()
             .with_tags("a")
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn values_without_sense_are_refused() {
+    fn invalid_values_are_rejected() {
         type Build = fn(ConfigBuilder) -> ConfigBuilder;
         let cases: [(Build, &str); 8] = [
             (

@@ -589,7 +589,7 @@ mod tests {
     }
 
     #[test]
-    fn a_signed_entry_survives_the_wire() {
+    fn signed_entry_round_trips() {
         let key = SecretKey::from("k");
         let signed = VerifiedEntry::sign(entry(&key), &key).unwrap();
         let wire = postcard::to_stdvec(&signed).unwrap();
@@ -601,7 +601,7 @@ mod tests {
     }
 
     #[test]
-    fn any_flipped_bit_is_noticed() {
+    fn any_flipped_bit_is_detected() {
         let key = SecretKey::from("k");
         let wire = postcard::to_stdvec(&VerifiedEntry::sign(entry(&key), &key).unwrap()).unwrap();
         for position in 0..wire.len() {
@@ -615,7 +615,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_out_of_bounds_are_neither_made_nor_taken() {
+    fn entries_that_exceed_limits_are_neither_signed_nor_verified() {
         let key = SecretKey::from("k");
         let error = |change: fn(&mut PeerEntry)| {
             let mut entry = entry(&key);
@@ -660,7 +660,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_may_be_in_all_its_groups_and_produce_all_its_streams() {
+    fn entry_fits_the_maximum_number_of_groups_and_streams() {
         let key = SecretKey::from("k");
         let mut full = entry(&key);
         let id = |i: usize| *Digest::of("id", &[&i.to_le_bytes()]).as_bytes();
@@ -687,7 +687,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_signs_for_another() {
+    fn signature_by_another_key_is_rejected() {
         let (key, other) = (SecretKey::from("k"), SecretKey::from("other"));
         let refused = Err(EntryError::Signature(key.peer_id()));
         assert_eq!(VerifiedEntry::sign(entry(&key), &other), refused);
@@ -696,7 +696,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_go_up_even_at_their_end() {
+    fn versions_increase_on_overflow() {
         let at = |run, sequence| EntryVersion { run, sequence };
         assert_eq!(at(1, 2).next(), at(1, 3));
         assert!(at(1, u64::MAX).next() > at(1, u64::MAX));
@@ -706,7 +706,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repetition_says_the_same_and_a_change_does_not() {
+    fn renewal_has_the_same_content_but_a_change_does_not() {
         let key = SecretKey::from("k");
         let mut repeated = entry(&key);
         repeated.version = repeated.version.next();

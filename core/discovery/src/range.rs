@@ -199,7 +199,7 @@ mod tests {
         }
 
         #[test]
-        fn arbitrary_bytes_are_a_range_with_one_encoding_or_none(
+        fn ranges_have_a_canonical_encoding(
             bytes in proptest::collection::vec(any::<u8>(), 0..40)
         ) {
             if let Ok((range, rest)) = postcard::take_from_bytes::<Range>(&bytes) {
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_follow_each_other_and_fill_the_range() {
+    fn subranges_are_contiguous_and_cover_the_range() {
         for nibbles in [0, 1, 2, 31, 63] {
             let range = within(PeerId::from_bytes([0x5a; 32]), nibbles);
             let parts: Vec<_> = (0..16).map(|i| range.part(i).unwrap()).collect();

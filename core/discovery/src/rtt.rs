@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn every_peer_is_probed_once_in_an_interval_spread_over_it() {
+    fn probes_are_spread_over_the_interval() {
         let (mut prober, ids) = peers(30);
         let probed = run(
             &mut prober,
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_network_is_probed_within_the_budget_and_in_turn() {
+    fn large_network_is_probed_round_robin_within_the_budget() {
         let (mut prober, ids) = peers(200);
         let probed = run(
             &mut prober,
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn silent_peers_hold_no_more_than_the_budget_and_are_tried_again() {
+    fn unresponsive_peers_stay_within_the_budget_and_are_retried() {
         let (mut prober, _) = peers(40);
         let probed = run(&mut prober, None, Instant::ZERO + INTERVAL * 4);
         let within = |start: Duration| {
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forgotten_peer_gives_its_probe_back() {
+    fn removing_a_peer_releases_its_probe() {
         let (mut prober, ids) = peers(1);
         let at = prober.deadline();
         assert_eq!(prober.poll(at), Some(ids[0]));

@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nests_without_end_is_no_message() {
+    fn unbounded_nesting_is_rejected() {
         #[derive(Debug, Serialize, Deserialize)]
         struct Chain(Option<Box<Chain>>);
 
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_is_named_by_the_type_of_its_messages() {
+    fn the_stream_id_is_derived_from_the_type_name() {
         mod elsewhere {
             #[derive(serde::Serialize, serde::Deserialize)]
             pub(super) struct Order {

@@ -357,7 +357,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_has_the_same_name_is_told_apart_by_its_id() {
+    fn duplicate_names_are_disambiguated_by_id() {
         let mut names = ["prices", "orders", "prices"].map(Arc::<str>::from);
         let named = names.iter_mut().zip(["a", "b", "c"]);
         let named = named.map(|(name, id)| (Direction::Produced, id.to_owned(), name));

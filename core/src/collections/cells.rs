@@ -181,7 +181,7 @@ mod tests {
     use crate::network::alone::{Alone, poll};
 
     #[test]
-    fn who_was_given_a_snapshot_without_a_value_waits_for_it_and_lets_others_go_on() {
+    fn await_value_yields_after_a_snapshot_without_a_value() {
         let runtime = Arc::new(Alone::default());
         let network = runtime.node();
         let open = || {

@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_in_another_generation_is_not_measured_by_the_indexes_of_the_former() {
+    fn indexes_are_not_compared_across_generations() {
         // A snapshot without commands arrives at index 5, in a generation that is discarded before
         // it has any. The next generation begins with the same empty state.
         let mut history = History::new();
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_ahead_of_a_generation_that_another_goes_on_from_is_told() {
+    fn generation_change_lags_a_stream_that_is_ahead() {
         let mut history = History::new();
         history.push(Index(3), 1, vec![30]);
         let mut ahead = Place::new(version(1, 5));
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn all_that_one_entry_of_the_log_has_changed_is_told() {
+    fn all_changes_of_a_log_entry_are_yielded() {
         let mut history = History::new();
         history.push(Index(2), 1, vec![20, 21]);
         history.push(Index(2), 1, vec![22]);

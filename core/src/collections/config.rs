@@ -310,7 +310,7 @@ mod tests {
     use crate::network::alone::Alone;
 
     #[test]
-    fn who_knows_the_verifier_of_the_write_secret_alone_opens_readers() {
+    fn verifier_without_write_secret_opens_only_readers() {
         let runtime = Arc::new(Alone::default());
         let network = runtime.node();
         let id = StoreId::from("cell");

@@ -173,7 +173,7 @@ mod tests {
     use crate::network::alone::Alone;
 
     #[test]
-    fn what_is_too_long_comes_back_and_changes_nothing() {
+    fn oversized_write_is_returned_and_changes_nothing() {
         let runtime = Arc::new(Alone::default());
         let network = runtime.node();
         let id = StoreId::from("long");
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_that_asks_for_too_much_changes_nothing() {
+    fn batch_with_oversized_results_changes_nothing() {
         let runtime = Arc::new(Alone::default());
         let network = runtime.node();
         let id = StoreId::from("long");

@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn a_map_takes_missing_keys_and_keeps_its_values() {
+    fn map_inserts_missing_keys_and_retains_its_values() {
         let (first, again, map) = reapplied!(Map<u32, u64>, |discarded, present| async {
             discarded.extend([(1, 10), (2, 20), (3, 30)]).await.unwrap();
             present.extend([(2, 20), (3, 33), (4, 40)]).await.unwrap();
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_map_is_written_in_several_batches() {
+    fn large_map_is_written_in_several_batches() {
         let value = vec![7_u8; 300 << 10];
         let (first, again, map) = reapplied!(Map<u32, List<u8>>, |discarded, _present| async {
             for key in 0..40 {
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_takes_missing_keys_and_keeps_its_entries() {
+    fn queue_inserts_missing_keys_and_retains_its_entries() {
         let (first, again, queue) = reapplied!(PriorityQueue<u8, u32, u64>, |discarded, present| async {
             let entries = [(9, 1, 10), (8, 2, 20), (7, 3, 30)];
             discarded.extend(entries).await.unwrap();
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_takes_missing_items() {
+    fn set_inserts_missing_items() {
         let (first, again, set) = reapplied!(Set<u32>, |discarded, present| async {
             discarded.extend([1, 2, 3]).await.unwrap();
             present.extend([3, 4]).await.unwrap();
@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vec_takes_missing_items_in_their_order() {
+    fn vec_appends_missing_items_in_order() {
         let (first, again, vec) = reapplied!(Vec<u32>, |discarded, present| async {
             discarded.extend([5, 1, 5, 9, 2]).await.unwrap();
             present.extend([7, 5, 2]).await.unwrap();
@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_written_where_there_is_none() {
+    fn value_is_written_only_if_absent() {
         let (first, again, cell) = reapplied!(Cell<u32>, |discarded, _present| async {
             discarded.write(1).await.unwrap();
         });

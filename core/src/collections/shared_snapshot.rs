@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_looked_at_is_seen_until_something_else_is_shown() {
+    fn existing_view_is_served_until_the_next_publication() {
         let snapshot = shared_snapshot();
         assert_eq!(values(&snapshot.view()), [10]);
         let mut machine = snapshot.take(false);
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_goes_on_where_contents_stay() {
+    fn version_advances_while_contents_are_unchanged() {
         let snapshot = SharedSnapshot::new(Machine::new::<Numbers>());
         snapshot.pass(version(1));
         assert_eq!(snapshot.view().version, None, "nothing was written");
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn who_looks_first_while_commands_are_applied_waits_for_what_they_lead_to() {
+    fn first_read_during_apply_waits_for_the_result() {
         let snapshot = shared_snapshot();
         let mut machine = snapshot.take(false);
         assert_eq!(snapshot.version(), version(1));
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_view_is_left_on_demand() {
+    fn take_can_leave_a_view_for_readers() {
         let snapshot = shared_snapshot();
         let machine = snapshot.take(true);
         assert_eq!(values(&snapshot.view()), [10]);
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_failure_reads_go_neither_back_nor_beyond_what_was_looked_at() {
+    fn reads_after_a_failure_use_the_existing_view_or_the_latest_contents() {
         for (has_looked, expected) in [(true, vec![10]), (false, vec![10, 20])] {
             let snapshot = shared_snapshot();
             let mut machine = snapshot.take(has_looked);
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_not_copied_where_nobody_asks_for_one() {
+    fn values_are_cloned_only_on_request() {
         type Contents = Map<u64, Counted>;
         let snapshot = SharedSnapshot::new(Machine::new::<Contents>());
         let write = |index: u64| {

@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_seen_comes_before_what_was_said_and_once() {
+    fn observed_address_comes_first_and_is_not_duplicated() {
         let book = AddressBook::default();
         book.name(PEER, &[address(1), address(2)]);
         assert_eq!(book.addresses(PEER), [address(1), address(2)]);
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_book_still_takes_newcomers() {
+    fn full_book_accepts_new_peers() {
         let book = AddressBook::default();
         let peer = |n: u32| {
             let mut id = [0; 32];

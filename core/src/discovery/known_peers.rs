@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_peers_those_are_kept_whose_ids_follow() {
+    fn successors_on_the_id_ring_are_stored() {
         let count = PEERS_MAX as u16 + 20;
         let node_0 = knowing(1..=count);
         let local = *node_0.local().id();
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn peers_that_are_gone_are_kept_behind_those_that_are_there() {
+    fn current_peers_are_stored_before_absent_ones() {
         let former: Vec<_> = (1..=PEERS_MAX as u16)
             .map(|index| node(index).local().address())
             .collect();

@@ -440,7 +440,7 @@ mod tests {
     use crate::network::alone::Alone;
 
     #[test]
-    fn a_backup_comes_back_through_a_file() {
+    fn backup_round_trips_through_bytes_and_restores() {
         let runtime = Arc::new(Alone::default());
         let network = runtime.node();
         let groups = network.groups();
@@ -491,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_whole_backup_is_refused() {
+    fn corrupt_or_truncated_backup_is_rejected() {
         let version = Version {
             generation: smalti_consensus::Generation(Digest::from_bytes([1; 32])),
             index: smalti_consensus::Index(7),

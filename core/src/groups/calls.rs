@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_is_given_up_and_then_answered_without_an_outcome() {
+    fn call_times_out_and_is_then_answered_without_an_outcome() {
         let mut calls = calls();
         let (numbers, mut answer) = open(&mut calls, 0, 2);
         let (later, mut other) = open(&mut calls, 1, 1);
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ended_request_keeps_its_place_until_those_before_it_have_ended() {
+    fn answered_request_stays_queued_behind_earlier_requests() {
         let mut calls = calls();
         let (first, mut one) = open(&mut calls, 0, 1);
         let (second, mut two) = open(&mut calls, 0, 1);
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn all_are_answered_at_the_end() {
+    fn end_all_answers_pending_requests() {
         let mut calls = calls();
         let (_, mut answer) = open(&mut calls, 0, 1);
         calls.end_all();

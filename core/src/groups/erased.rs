@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_and_states_go_through() {
+    fn commands_and_snapshots_round_trip() {
         let mut machine = Erased::new(Fragile::default());
         let answer = apply(&mut machine, &wire::encode(&7_u32).unwrap());
         assert_eq!(wire::decode(&answer), Ok(Answer::Output(7_u32)));
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_that_is_digested_after_another_has_taken_its_place_is_not_compared() {
+    fn digest_of_a_replaced_state_is_not_compared() {
         let mut machine = Erased::new(Compared::default());
         let initial = machine.freeze().chunks(1).unwrap();
         let context = ApplyContext::new(Index(1), Term(1));
@@ -475,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_that_follow_each_other_are_applied_at_once() {
+    fn consecutive_commands_are_applied_as_one_batch() {
         let mut machine = Erased::new(Together::default());
         let commands: [&[u8]; 5] = [&[1], &[2], &[0xff; 9], &[0xff; 9], &[4]];
         let (three, four) = (Answer::Output(3_u32), Answer::Output(4));
@@ -497,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_gives_fewer_outputs_than_it_took_commands_is_stopped() {
+    fn state_machine_stops_if_it_returns_too_few_outputs() {
         let mut machine = Erased::new(Together::default());
         apply_batch::<u32>(&mut machine, &[&[6], &[7]]);
         let words = machine.failed().unwrap().to_string();
@@ -506,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_command_are_answered_and_change_nothing() {
+    fn undecodable_command_is_answered_without_effect() {
         let mut machine = Erased::new(Fragile::default());
         let answer = apply(&mut machine, &[0xff; 9]);
         assert_eq!(wire::decode(&answer), Ok(Answer::<u32>::Undecodable));
@@ -517,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_nest_without_end_are_no_command_and_no_state() {
+    fn excessively_nested_commands_and_snapshots_are_rejected() {
         #[derive(Serialize, Deserialize)]
         struct Chain(Option<Box<Chain>>);
 
@@ -553,7 +553,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_that_goes_on_is_published_and_nothing_is_twice() {
+    fn each_new_version_is_published_once() {
         /// Records the published versions.
         #[derive(Default)]
         struct Publishing(RefCell<Vec<Option<Version>>>);
@@ -611,7 +611,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_that_is_skipped_is_refused_and_others_are_applied() {
+    fn skipped_entry_is_rejected_and_later_entries_are_applied() {
         let mut machine = Erased::new(Fragile::default()).skipping([ENTRY].into());
         let answer = apply(&mut machine, &wire::encode(&13_u32).unwrap());
         assert_eq!(wire::decode(&answer), Ok(Answer::<u32>::Undecodable));
@@ -622,7 +622,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_that_is_refused_is_the_end() {
+    fn refused_state_stops_the_state_machine() {
         let refused = Stopped::Refused("a hundred".to_owned());
         let mut machine = Erased::new(Fragile::default());
         apply(&mut machine, &wire::encode(&100_u32).unwrap());

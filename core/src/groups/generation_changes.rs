@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn passages_wait_to_be_taken_and_numbers_show_which_are_gone() {
+    fn changes_are_retained_until_taken_and_numbers_reveal_evictions() {
         let generation_changes = GenerationChanges::default();
         assert_eq!(generation_changes.take(), []);
         for n in 1..=6 {

@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn readers_do_not_crowd_out_what_writers_say() {
+    fn reader_messages_do_not_displace_writer_messages() {
         let (events, mut queue) = mpsc::unbounded_channel();
         let queued = Arc::new(MessageBytes::default());
         let mailbox = Mailbox::new(events, queued.clone());

@@ -323,7 +323,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunks_of_something_else_are_refused() {
+    fn invalid_chunks_are_rejected() {
         assert!(Serialized::<u32>::from_chunks(&[Bytes::from_static(&[0xff; 12])]).is_err());
         assert!(Serialized::<u32>::from_chunks(&[]).is_err());
     }

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn what_changes_of_peers_in_groups_is_given_once() {
+    fn each_change_of_a_group_member_is_reported_once() {
         let (mut node, mut peer) = (Node::new("node"), Node::new("peer"));
         let mut watch = Watch(Catalog::default());
         let (id, group) = (peer.id(), GroupId::from("g"));
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_selected_by_reading_what_has_changed() {
+    fn member_selection_reads_only_changed_entries() {
         let mut node = Node::new("node");
         node.changes(set("g"));
         let mut peers: Vec<Node> = (0..40)
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_repeats_itself_changes_nothing() {
+    fn refreshed_entry_is_not_a_change() {
         let (mut node, mut peer) = (Node::new("node"), Node::new("peer"));
         peer.changes(set("g"));
         node.hears(&peer);
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_has_gone_is_in_no_group() {
+    fn departed_peer_is_in_no_group() {
         let (mut node, mut peer) = (Node::new("node"), Node::new("peer"));
         peer.changes(set("g"));
         node.hears(&peer);
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn among_many_only_what_differs_is_given() {
+    fn only_changed_peers_are_reported() {
         let mut node = Node::new("node");
         let mut peers: Vec<_> = (0..300).map(|i| Node::new(&format!("peer {i}"))).collect();
         for peer in &mut peers {

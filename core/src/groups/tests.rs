@@ -28,7 +28,7 @@ async fn join(network: &Network) -> Result<Group, JoinError> {
 }
 
 #[test]
-fn nobody_waits_for_a_worker_that_is_no_more() {
+fn pending_operations_complete_if_the_worker_is_dropped() {
     let runtime = Arc::new(Alone::default());
     let network = runtime.node();
     let group = runtime.run(join(&network)).unwrap();
@@ -145,7 +145,7 @@ impl StateMachine for Lengths {
 }
 
 #[test]
-fn as_many_of_the_longest_commands_as_fill_the_queue_wait_for_each_other() {
+fn maximum_size_commands_that_fill_the_queue_wait_for_budget() {
     let runtime = Arc::new(Alone::default());
     let network = runtime.node();
     let builder = network.groups().with_key(KEY).with_state_machine(Lengths);
@@ -187,12 +187,12 @@ fn query_sees_all_before_it(config: Config) {
 }
 
 #[test]
-fn a_query_is_answered_by_a_state_that_all_before_it_has_come_to() {
+fn weak_query_sees_all_earlier_commands() {
     query_sees_all_before_it(Config::default());
 }
 
 #[test]
-fn who_may_only_read_is_told_so_and_waits_for_a_writer() {
+fn read_only_member_rejects_commands_and_waits_for_a_writer() {
     let runtime = Arc::new(Alone::default());
     let network = runtime.node();
     let key = WriteKey::from_bytes([2; 32]);
@@ -239,7 +239,7 @@ fn who_may_only_read_is_told_so_and_waits_for_a_writer() {
 }
 
 #[test]
-fn a_durable_group_goes_on_when_its_only_voter_has_its_write_key_again() {
+fn durable_group_resumes_when_its_only_voter_regains_the_write_key() {
     let runtime = Arc::new(Alone::default());
     let network = runtime.node();
     let key = WriteKey::from_bytes([2; 32]);
@@ -291,7 +291,7 @@ fn nothing_is_told_of_a_torn_state(config: Config) {
 }
 
 #[test]
-fn of_what_led_to_a_state_that_cannot_be_nothing_is_told() {
+fn results_of_a_panicked_state_machine_are_not_reported() {
     nothing_is_told_of_a_torn_state(Config::default());
 }
 
@@ -335,7 +335,7 @@ fn outcome_is_told_after_its_effect_is_shown(config: Config) {
 }
 
 #[test]
-fn whoever_is_told_of_an_outcome_finds_it_published() {
+fn state_is_published_before_the_result_is_delivered() {
     outcome_is_told_after_its_effect_is_shown(Config::default());
 }
 
@@ -358,7 +358,7 @@ fn generation_is_told_once_it_is_durable(config: Config) {
 }
 
 #[test]
-fn that_a_generation_has_begun_is_told_once_no_crash_takes_it_back() {
+fn new_generation_is_reported_only_once_it_is_durable() {
     generation_is_told_once_it_is_durable(Config::default());
 }
 
@@ -416,13 +416,13 @@ fn restarted_member_is_online_with_all_that_was_acknowledged(config: Config) {
 }
 
 #[test]
-fn who_is_online_after_a_restart_has_what_lies_above_its_snapshot() {
+fn restarted_member_applies_entries_after_its_snapshot_before_it_is_online() {
     restarted_member_is_online_with_all_that_was_acknowledged(Config::default());
 }
 
 #[cfg(feature = "testing")]
 #[test]
-fn deliberate_bugs_are_noticed() {
+fn deliberate_bugs_are_detected() {
     use smalti_base::{Mutant, assert_noticed};
     let noticed_by: [(Mutant, fn(Config)); 6] = [
         (Mutant::QueryWithinTurn, query_sees_all_before_it),

@@ -657,7 +657,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_say_what_the_status_shows() {
+    fn conditions_match_the_status() {
         let none = status(Role::Follower, None, 3);
         let leads = status(Role::Leader, Some(peer(1)), 3);
         let follows = status(Role::Follower, Some(peer(2)), 4);

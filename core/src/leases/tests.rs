@@ -11,7 +11,7 @@ use crate::network::alone::Alone;
 const TIME_TO_LIVE: Duration = Duration::from_secs(8);
 
 #[test]
-fn a_key_is_held_by_one_and_free_again_once_it_is_released() {
+fn key_is_exclusive_until_released() {
     let runtime = Arc::new(Alone::default());
     let network = runtime.node();
     let id = StoreId::from("locks");

@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_duration_is_in_the_first_bucket_that_takes_it_in() {
+    fn duration_is_counted_in_the_first_matching_bucket() {
         let histogram = Histogram::default();
         histogram.record(Duration::ZERO, 1);
         histogram.record(Duration::from_micros(50), 2);

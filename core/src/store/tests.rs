@@ -244,7 +244,7 @@ impl Bench {
 }
 
 #[test]
-fn one_sync_serves_all_groups_and_each_is_told_of_its_last_write() {
+fn one_sync_covers_all_groups_and_acknowledges_their_last_writes() {
     let bench = Bench::new();
     let (a, b, _c) = (bench.opened("a"), bench.opened("b"), bench.opened("c"));
     assert_eq!(bench.log(), ["load a", "load b", "load c"]);
@@ -273,7 +273,7 @@ fn one_sync_serves_all_groups_and_each_is_told_of_its_last_write() {
 }
 
 #[test]
-fn a_group_finds_what_is_stored_of_it_and_is_open_once() {
+fn group_loads_its_state_and_cannot_be_opened_twice() {
     let bench = Bench::new();
     let (a, a_found) = bench.open("a").unwrap();
     assert_eq!(a_found, Some(found()));
@@ -291,7 +291,7 @@ fn a_group_finds_what_is_stored_of_it_and_is_open_once() {
 }
 
 #[test]
-fn what_a_dropped_handle_has_written_is_carried_out_before_what_comes_later() {
+fn writes_of_a_dropped_handle_precede_later_requests() {
     let bench = Bench::new();
     let a = bench.opened("a");
     a.write(WriteId(1), write(11));
@@ -305,7 +305,7 @@ fn what_a_dropped_handle_has_written_is_carried_out_before_what_comes_later() {
 }
 
 #[test]
-fn what_is_forgotten_is_forgotten_durably_and_after_what_was_written() {
+fn deletion_is_durable_and_follows_earlier_writes() {
     let bench = Bench::new();
     let (a, b) = (bench.opened("a"), bench.opened("b"));
     a.write(WriteId(1), write(11));
@@ -325,7 +325,7 @@ fn what_is_forgotten_is_forgotten_durably_and_after_what_was_written() {
 }
 
 #[test]
-fn a_failure_is_told_to_every_group_and_closes_the_store_for_good() {
+fn failure_notifies_every_group_and_closes_the_store_permanently() {
     let table: [(&str, &[&str]); 3] = [
         ("sync", &["write 11 of a", "sync"]),
         ("write 11 of a", &["write 11 of a"]),
@@ -360,7 +360,7 @@ fn a_failure_is_told_to_every_group_and_closes_the_store_for_good() {
 }
 
 #[test]
-fn who_waits_for_an_answer_learns_of_the_failure_too() {
+fn pending_requests_receive_the_failure() {
     let bench = Bench::with(Some("load b"), None);
     let a = bench.opened("a");
     a.write(WriteId(1), write(11));
@@ -372,7 +372,7 @@ fn who_waits_for_an_answer_learns_of_the_failure_too() {
 }
 
 #[test]
-fn a_panic_of_the_storage_is_a_failure() {
+fn storage_panic_fails_the_store() {
     let bench = Bench::with(None, Some("sync"));
     let a = bench.opened("a");
     bench.log();
@@ -387,7 +387,7 @@ fn a_panic_of_the_storage_is_a_failure() {
 }
 
 #[test]
-fn closing_makes_durable_what_is_queued_and_ends_the_store() {
+fn close_makes_queued_writes_durable() {
     let bench = Bench::new();
     let (a, b) = (bench.opened("a"), bench.opened("b"));
     bench.log();
@@ -412,7 +412,7 @@ fn closing_makes_durable_what_is_queued_and_ends_the_store() {
 }
 
 #[test]
-fn a_store_that_nobody_has_is_closed_once_all_is_durable() {
+fn dropping_all_handles_closes_the_store_after_queued_writes() {
     let Bench {
         runtime,
         tasks,
@@ -446,7 +446,7 @@ fn a_store_that_nobody_has_is_closed_once_all_is_durable() {
 }
 
 #[test]
-fn an_opening_that_is_given_up_leaves_the_group_free() {
+fn cancelled_open_releases_the_group() {
     let bench = Bench::new();
     let done: Done = Box::new(|_| ());
     let mut opening = Box::pin(bench.store.open(GroupId::from("a"), done));
@@ -457,7 +457,7 @@ fn an_opening_that_is_given_up_leaves_the_group_free() {
 }
 
 #[test]
-fn whoever_panics_when_it_is_woken_leaves_the_store_at_work() {
+fn panicking_waker_does_not_stop_the_store() {
     struct Panics;
 
     impl Wake for Panics {
@@ -478,7 +478,7 @@ fn whoever_panics_when_it_is_woken_leaves_the_store_at_work() {
 }
 
 #[test]
-fn whoever_closes_it_a_second_time_waits_as_well() {
+fn concurrent_close_calls_both_wait() {
     let bench = Bench::new();
     let mut closings = [bench.store.close(), bench.store.close()].map(Box::pin);
     let mut context = Context::from_waker(Waker::noop());

@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_that_another_overtakes_stays_whole() {
+    fn a_cancelled_reply_is_completed_before_the_next_one() {
         let waiting = Reply::Waiting { max: 300 };
         let accepted = Reply::Accepted(Place {
             instance: ProducerInstance::from_bytes([7; 32]),

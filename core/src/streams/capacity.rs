@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_messages_have_more_room_unless_a_number_is_given() {
+    fn the_default_capacity_admits_more_small_messages() {
         let (usual, ten) = (Capacity::default(), Capacity::from(10));
         let full = [(1_024, 1 << 20), (1, BYTES_MAX), (100_000, 1 << 20)];
         let free = [(1_023, 1 << 21), (100_000, (1 << 20) - 1)];

@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_condition_completes_each_time_it_becomes_true_and_not_while_it_stays_so() {
+    fn a_condition_resolves_once_per_transition_to_met() {
         let state = Arc::new(Watched::new(roster(&[])));
         let mut two = When::new(state.clone()).subscribed().minimum_of(2);
         assert!(!is_ready(&mut two));
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_count_who_has_the_tags_and_is_accepted() {
+    fn conditions_count_peers_that_match_tags_and_predicates() {
         type Change = fn(Subscribers) -> Subscribers;
         let table: [(&str, Change, bool); 9] = [
             ("one", |c| c, true),
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn a_condition_looks_only_at_peers_that_have_changed() {
+    fn a_condition_evaluates_only_changed_peers() {
         const PEERS: u8 = 200;
         let asked = Arc::new(AtomicUsize::new(0));
         let counted = asked.clone();
@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn online_and_unsubscribed_follow_the_roster() {
+    fn online_and_unsubscribed_follow_the_subscription_table() {
         let state = Arc::new(Watched::new(roster(&[])));
         let when = When::new(state.clone());
         let (mut online, mut offline) = (when.online(), when.offline());

@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn readers_wait_while_the_application_does_not_take() {
+    fn readers_wait_while_the_inbox_is_full() {
         let inbox = Inbox::new(10);
         inbox.begin(ATTEMPT, accepted(0));
         assert!(push(&inbox, delivery(0, 6)));
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn readers_take_turns_however_fast_one_of_them_is() {
+    fn readers_are_served_in_fifo_order() {
         let inbox = Inbox::new(1);
         let [one, other, third] = [0, 1, 2].map(AttemptId);
         (0..3).for_each(|n| inbox.begin(AttemptId(n), accepted(0)));
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn whose_turn_it_is_holds_up_nobody_when_it_leaves() {
+    fn removing_the_first_waiting_reader_wakes_the_next_one() {
         let inbox = Inbox::new(1);
         (0..3).for_each(|n| inbox.begin(AttemptId(n), accepted(0)));
         assert!(push_as(&inbox, AttemptId(2), Waker::noop()));
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_comes_of_a_subscription_that_has_ended() {
+    fn segments_of_an_ended_subscription_are_dropped() {
         let inbox = Inbox::new(10);
         assert_eq!(inbox.end(ATTEMPT), None);
         inbox.begin(ATTEMPT, accepted(3));
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_there_can_be_taken_after_the_end() {
+    fn queued_segments_can_be_taken_after_closing() {
         let inbox = Inbox::new(10);
         inbox.begin(ATTEMPT, accepted(0));
         assert!(push(&inbox, delivery(0, 1)));

@@ -392,7 +392,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stats_read_well() {
+    fn stats_are_displayed_as_one_line_per_subscription() {
         let stats = SubscriptionStats {
             peer: PeerId::from_bytes([0xab; 32]),
             state: SubscriptionState::Subscribed,

@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn branches_may_leave_the_loop_around_them_and_use_what_other_branches_borrowed() {
+    fn branches_can_break_and_use_values_that_the_futures_borrowed() {
         let mut numbers = vec![1, 2, 3];
         let sum = async {
             let mut sum = 0;

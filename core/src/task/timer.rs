@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deadline_that_moves_is_kept_with_few_timers() {
+    fn moving_deadline_needs_few_runtime_timers() {
         let clock = Arc::new(ByHand::default());
         let mut timer = Timer::new(clock.clone());
         for (now, deadline, is_due, timers) in [

@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn those_who_wait_are_woken_in_the_order_in_which_they_came() {
+    fn waiters_are_woken_in_fifo_order() {
         let (sender, receiver) = channel(0);
         let order = Arc::default();
         let mut waiting: Vec<_> = (0..32)
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_called_a_change_wakes_nobody() {
+    fn unreported_modification_notifies_no_receiver() {
         let (sender, mut receiver) = channel(1);
         assert!(!sender.send_if_modified(|value| {
             *value = 2;
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_value_is_seen_before_the_end() {
+    fn last_value_is_seen_before_the_channel_closes() {
         let (sender, mut receiver) = channel(1);
         sender.send_replace(2);
         drop(sender.clone());

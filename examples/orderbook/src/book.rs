@@ -176,7 +176,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn fills_are_those_of_the_model(orders in orders()) {
+        fn fills_match_the_reference_model(orders in orders()) {
             let (mut book, mut model) = (Book::default(), Model::default());
             for order in orders {
                 prop_assert_eq!(book.submit(&order), model.submit(&order));

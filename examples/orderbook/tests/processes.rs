@@ -56,7 +56,7 @@ impl Drop for Process {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_fill_is_lost_or_doubled_while_the_leader_a_trader_and_a_reporter_are_killed() {
+async fn no_fill_is_lost_or_duplicated_when_leader_trader_and_reporter_are_killed() {
     let mut matchers = vec![Process::start("matcher", &[], &[])];
     let mut addresses = vec![matchers[0].line()];
     while matchers.len() < 3 {

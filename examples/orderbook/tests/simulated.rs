@@ -34,7 +34,7 @@ async fn reads_the_tape(network: Network) -> AppResult {
 }
 
 #[test]
-fn every_order_is_matched_once_while_matchers_die() {
+fn every_order_is_matched_once_while_matchers_crash() {
     check(5, |seed| {
         let links = FaultPlan::for_seed(seed).links;
         let mut exchange = Simulation::new(seed).faults(FaultPlan::default().with_links(links));

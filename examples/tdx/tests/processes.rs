@@ -60,7 +60,7 @@ impl Drop for Process {
 }
 
 #[test]
-fn a_trust_domain_gets_the_secrets_and_another_machine_does_not() {
+fn only_a_trusted_domain_receives_secrets() {
     let keys = |name: &str| {
         let name = format!("smalti-tdx-{name}-{}", std::process::id());
         std::env::temp_dir().join(name).to_str().unwrap().to_owned()

@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_without_faults_acknowledges_and_goes_on_after_a_restart() {
+    fn fault_free_group_acknowledges_commands_before_and_after_restart() {
         let mut group = group();
         let before = acked(&group);
         assert!(before > Some(Index(1)), "{before:?}");
@@ -319,7 +319,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "leader completeness")]
-    fn disks_that_forget_what_was_committed_are_found() {
+    fn detects_disks_that_lose_committed_entries() {
         restart(&mut group(), |image| {
             let mut found = image.recovered().expect("the disk has a hard state");
             found.entries.truncate(1);

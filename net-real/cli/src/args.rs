@@ -707,7 +707,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_shift_the_level_of_logs() {
+    fn verbosity_flags_shift_the_log_level() {
         let filter = |verbose, quiet| {
             let flags = LoggingFlags { verbose, quiet };
             Verbosity { base: 1, flags }.filter()

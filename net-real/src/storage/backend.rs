@@ -287,7 +287,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_is_kept_back_reads_as_if_it_were_written_and_is_let_through() {
+    fn buffered_writes_are_readable_and_reach_the_file_only_when_flushed() {
         let begin = || {
             let file = Arc::new(Memory::default());
             let written: Vec<_> = (0..DATABASE_AT + 20_000).map(|at| at as u8).collect();
@@ -314,7 +314,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn nothing_lies_behind_the_end() {
+    fn reads_beyond_the_end_fail() {
         let file = Arc::new(Memory::default());
         file.set_len(DATABASE_AT + 10).unwrap();
         let backends = [

@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_read_is_what_was_appended() {
+    fn appended_records_are_read_back() {
         let (_, mut journal) = journal();
         let remove = Step::Remove {
             rows: Rows::Chunks,
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_not_written() {
+    fn record_that_does_not_fit_is_not_written() {
         let (file, mut journal) = journal();
         assert!(!journal.append(1, &[put(RECORD_LEN_MAX)]).unwrap());
         let mut number = 0;
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_is_not_whole_ends_it() {
+    fn corrupt_record_ends_the_journal() {
         let (file, mut journal) = journal();
         for number in 1..=3 {
             journal.append(number, &[put(10)]).unwrap();
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_of_an_earlier_round_does_not_continue_a_later_one() {
+    fn stale_records_do_not_follow_records_written_after_a_reset() {
         let (_, mut journal) = journal();
         for number in 1..=3 {
             journal.append(number, &[put(10)]).unwrap();

@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn files_hold_what_is_written_and_are_found_again() {
+    fn written_data_survives_rename_and_reopen() {
         let scratch = Scratch::new("files");
         let disk = OsDisk::open(scratch.0.join("deep/down")).unwrap();
         let file = disk.create("a").unwrap();
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn names_stay_in_the_directory() {
+    fn names_outside_the_directory_are_rejected() {
         let scratch = Scratch::new("names");
         let disk = OsDisk::open(&scratch.0).unwrap();
         for name in ["", ".", "..", "a/b", "/a", LOCK] {
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_open_once() {
+    fn directory_cannot_be_opened_twice() {
         let scratch = Scratch::new("lock");
         let first = OsDisk::open(&scratch.0).unwrap();
         let refused = OsDisk::open(&scratch.0).unwrap_err();
@@ -283,7 +283,7 @@ mod tests {
 
     #[cfg(unix)]
     #[test]
-    fn others_cannot_read_what_is_there() {
+    fn files_are_accessible_only_to_their_owner() {
         use std::os::unix::fs::PermissionsExt;
         let scratch = Scratch::new("mode");
         let disk = OsDisk::open(&scratch.0).unwrap();

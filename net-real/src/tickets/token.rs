@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn what_readers_could_take_differently_is_an_error() {
+    fn ambiguous_or_malformed_tokens_are_rejected() {
         let good = r#"{"alg":"HS256"}"#;
         let is_read = |text: &str| Token::parse(text.as_bytes());
         assert!(is_read(&token(good, r#"{"sub":"a","more":[{"x":1}]}"#)).is_ok());

@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_that_lead_nowhere_or_repeat_are_not_dialled() {
+    fn invalid_and_duplicate_addresses_are_not_dialled() {
         let addresses = [
             "192.0.2.1:0",
             "0.0.0.0:1",

@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_code_too_great_for_us_becomes_the_greatest() {
+    fn oversized_close_code_saturates() {
         assert_eq!(close_code(VarInt::MAX), CloseCode::from_u32(u32::MAX));
         assert_eq!(
             close_code(var_int(CloseCode::REPLACED)),
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_or_broken_reason_is_cut_and_mended() {
+    fn close_reason_is_truncated_and_invalid_utf8_is_replaced() {
         assert_eq!(reason(&[b'x'; 1_000]).len(), REASON_LEN_MAX);
         assert_eq!(&*reason(&[0xff, b'a']), "\u{fffd}a");
     }
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn the_code_of_the_connection_goes_before_that_of_the_endpoint() {
+    fn connection_close_code_takes_precedence_over_endpoint_code() {
         let endpoint = Arc::new(OnceLock::new());
         let close = LocalClose::new(endpoint.clone(), None);
         assert_eq!(close.code(), CloseCode::NONE);

@@ -143,20 +143,20 @@ async fn grows_to(a: &QuicEndpoint, b: &QuicEndpoint, address: SocketAddr, expec
 }
 
 #[tokio::test]
-async fn packets_grow_to_what_ethernet_takes_and_no_probe_is_lost() {
+async fn mtu_reaches_the_ethernet_limit_without_lost_probes() {
     let ours = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 2));
     let (a, b) = (bind("a", Some(ours)), bind("b", Some(ours)));
     grows_to(&a, &b, (OTHERS, port_of(&b)).into(), 1_452).await;
 }
 
 #[tokio::test]
-async fn packets_on_one_machine_grow_longer() {
+async fn mtu_is_larger_on_loopback() {
     let (a, b) = (bind("a", None), bind("b", None));
     grows_to(&a, &b, b.addresses()[0], 6_500).await;
 }
 
 #[tokio::test]
-async fn the_address_at_which_others_reach_a_node_is_announced_first() {
+async fn address_that_received_packets_is_announced_first() {
     let ours = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 2));
     let (a, b) = (bind("a", Some(ours)), bind("b", Some(ours)));
     let address = SocketAddr::from((ours, port_of(&a)));

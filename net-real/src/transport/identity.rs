@@ -209,14 +209,14 @@ mod tests {
     }
 
     #[test]
-    fn a_key_presented_in_tls_names_its_peer() {
+    fn presented_key_identifies_its_peer() {
         let secret_key = SecretKey::from("a");
         let certified = certified_key(&provider(), &secret_key).unwrap();
         assert_eq!(peer_of_chain(&certified.cert), Some(secret_key.peer_id()));
     }
 
     #[test]
-    fn anything_but_one_raw_key_names_nobody() {
+    fn chain_must_be_exactly_one_raw_key() {
         let certified = certified_key(&provider(), &SecretKey::from("a")).unwrap();
         let key = certified.cert[0].clone();
         assert_eq!(peer_of_chain(&[]), None);
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_key_that_was_asked_for_is_accepted() {
+    fn only_the_expected_key_is_accepted() {
         let (a, b) = (SecretKey::from("a"), SecretKey::from("b"));
         let verifier = RawKeyVerifier::new(&provider());
         let key = &certified_key(&provider(), &a).unwrap().cert[0];

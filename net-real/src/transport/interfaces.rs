@@ -136,7 +136,7 @@ mod tests {
     const MACHINE: [&str; 5] = ["127.0.0.1", "::1", "2001:db8::7", "fe80::1", "192.0.2.7"];
 
     #[test]
-    fn unspecified_addresses_become_those_of_the_interfaces() {
+    fn unspecified_address_expands_to_interface_addresses() {
         assert_eq!(
             addresses("[::]:7000", &MACHINE),
             ["192.0.2.7:7000", "[2001:db8::7]:7000"]
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn loopback_is_named_where_there_is_nothing_else() {
+    fn loopback_is_announced_if_there_is_no_other_address() {
         assert_eq!(
             addresses("[::]:7000", &MACHINE[..2]),
             ["127.0.0.1:7000", "[::1]:7000"]
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_specific_address_stands_for_itself() {
+    fn specific_address_is_announced_unchanged() {
         assert_eq!(addresses("127.0.0.1:7000", &MACHINE), ["127.0.0.1:7000"]);
         assert_eq!(addresses("[::1]:7000", &MACHINE), ["[::1]:7000"]);
         assert_eq!(
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_that_need_no_configuration_come_last_and_repeated_ones_once() {
+    fn link_local_addresses_come_last_and_duplicates_are_removed() {
         assert_eq!(
             addresses(
                 "[::]:1",
@@ -175,14 +175,14 @@ mod tests {
     }
 
     #[test]
-    fn their_number_is_bounded() {
+    fn number_of_addresses_is_bounded() {
         let many: Vec<String> = (0..40).map(|n| format!("192.0.2.{n}")).collect();
         let many: Vec<&str> = many.iter().map(String::as_str).collect();
         assert_eq!(addresses("0.0.0.0:1", &many).len(), ADDRESSES_MAX);
     }
 
     #[test]
-    fn what_is_in_use_comes_first_and_is_never_left_out() {
+    fn addresses_in_use_come_first_and_are_never_omitted() {
         let mut all: Vec<String> = (0..20).map(|n| format!("172.17.{n}.1")).collect();
         all.extend(["10.9.0.2".to_owned(), "fd09::2".to_owned()]);
         let all: Vec<&str> = all.iter().map(String::as_str).collect();

@@ -203,12 +203,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_joined_by_the_kernel_fits_one_receive_buffer() {
+    fn coalesced_message_fits_one_receive_buffer() {
         assert!(RECEIVE_SEGMENTS_MAX * usize::from(UDP_PAYLOAD_LEN_MAX) >= 65_535);
     }
 
     #[test]
-    fn a_bound_port_is_not_given_again() {
+    fn bound_port_cannot_be_bound_again() {
         let first = bind("127.0.0.1:0".parse().unwrap(), 1 << 16).unwrap();
         let again = bind(first.local_addr().unwrap(), 1 << 16);
         assert_eq!(again.unwrap_err().kind(), io::ErrorKind::AddrInUse);

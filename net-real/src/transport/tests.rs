@@ -71,7 +71,7 @@ fn forged(endpoint: &QuicEndpoint, claimed: &SecretKey) -> Arc<CertifiedKey> {
 }
 
 #[tokio::test]
-async fn a_dialer_that_lacks_the_secret_of_its_key_is_refused() {
+async fn dialer_without_the_secret_key_is_rejected() {
     let b = bind("b");
     let mut thief = bind("thief");
     let key = forged(&thief, &SecretKey::from("a"));
@@ -98,7 +98,7 @@ async fn a_dialer_that_lacks_the_secret_of_its_key_is_refused() {
 }
 
 #[tokio::test]
-async fn an_acceptor_that_lacks_the_secret_of_its_key_is_the_wrong_peer() {
+async fn acceptor_without_the_secret_key_is_reported_as_wrong_peer() {
     let a = bind("a");
     let thief = bind("thief");
     let key = forged(&thief, &SecretKey::from("b"));
@@ -123,7 +123,7 @@ async fn an_acceptor_that_lacks_the_secret_of_its_key_is_the_wrong_peer() {
 }
 
 #[tokio::test]
-async fn a_node_that_comes_back_after_a_crash_resets_the_connections_of_its_former_life() {
+async fn restarted_node_resets_connections_from_before_its_crash() {
     let a = bind("a");
     let former_life = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
@@ -154,7 +154,7 @@ async fn a_node_that_comes_back_after_a_crash_resets_the_connections_of_its_form
 }
 
 #[tokio::test]
-async fn a_peer_that_falls_silent_is_given_up() {
+async fn unresponsive_peer_times_out() {
     let tuning = Tuning {
         idle_timeout: Duration::from_millis(200),
         keep_alive_interval: Duration::from_millis(50),
@@ -169,7 +169,7 @@ async fn a_peer_that_falls_silent_is_given_up() {
 }
 
 #[tokio::test]
-async fn a_connection_follows_its_dialer_to_another_address() {
+async fn connection_migrates_to_the_dialers_new_address() {
     let (a, b) = (bind("a"), bind("b"));
     let (connection, accepted) = connect(&*a, &*b, "b").await;
     let mut asked = connection.open().await.unwrap();
@@ -203,7 +203,7 @@ async fn fill(stream: &mut BiStream) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sender_at_full_speed_can_still_say_why_it_closes() {
+async fn close_code_is_delivered_when_the_congestion_window_is_full() {
     let tuning = Tuning {
         initial_window: 3_000,
         ..Tuning::default()
@@ -247,7 +247,7 @@ async fn a_sender_at_full_speed_can_still_say_why_it_closes() {
 }
 
 #[tokio::test]
-async fn bytes_that_are_not_quic_disturb_nobody() {
+async fn non_quic_packets_are_ignored() {
     let (a, b) = (bind("a"), bind("b"));
     let stranger = std::net::UdpSocket::bind(loopback()).unwrap();
     for len in [0, 1, 20, 1_200, 9_000] {
@@ -261,7 +261,7 @@ async fn bytes_that_are_not_quic_disturb_nobody() {
 }
 
 #[tokio::test]
-async fn nodes_that_were_given_no_address_reach_each_other_at_those_they_announce() {
+async fn nodes_bound_to_all_interfaces_are_reachable_at_announced_addresses() {
     let a = QuicRuntime::new()
         .bind(config("a", Vec::new()))
         .await
@@ -275,7 +275,7 @@ async fn nodes_that_were_given_no_address_reach_each_other_at_those_they_announc
 }
 
 #[tokio::test]
-async fn the_first_address_that_is_free_is_bound() {
+async fn first_available_address_is_bound() {
     let holder = socket::bind(loopback(), 1 << 16).unwrap();
     let taken = holder.local_addr().unwrap();
     let refused = QuicRuntime::new().bind(config("b", vec![taken])).await;
@@ -301,7 +301,7 @@ async fn an_endpoint_without_protocols_only_dials() {
 }
 
 #[tokio::test]
-async fn new_interfaces_are_noticed() {
+async fn new_interfaces_are_detected() {
     let mut a = QuicRuntime::new()
         .bind_quic(config("a", Vec::new()))
         .unwrap();
@@ -313,7 +313,7 @@ async fn new_interfaces_are_noticed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn deadlines_are_kept_to_the_clock_of_the_runtime() {
+async fn deadlines_use_the_runtime_clock() {
     let runtime = QuicRuntime::new();
     let deadline = runtime.now() + Duration::from_secs(3_600);
     runtime.sleep_until(deadline, "an hour").await;

@@ -59,7 +59,7 @@ collection! {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_three_writers_write_a_reader_reads() {
+async fn reader_sees_the_writes_of_three_writers() {
     let mut networks: Vec<Network> = Vec::new();
     let mut writers: Vec<WriterOf<Prices>> = Vec::new();
     for _ in 0..3 {
@@ -94,7 +94,7 @@ impl Drop for Scratch {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_durable_map_is_there_after_a_restart_and_refuses_other_types() {
+async fn durable_map_survives_a_restart_and_rejects_other_types() {
     let name = format!("collections-{}", std::process::id());
     let scratch = Scratch(PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(name));
     let start = || builder(None).with_data_dir(scratch.0.clone()).build();
@@ -125,7 +125,7 @@ async fn a_durable_map_is_there_after_a_restart_and_refuses_other_types() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_does_not_know_the_secret_has_another_collection() {
+async fn collection_with_a_secret_is_separate_from_one_without() {
     let first = builder(None).build().await.unwrap();
     let second = builder(Some(&first)).build().await.unwrap();
     let secret = || quick().with_secret(GroupKey::from_bytes([7; 32]));

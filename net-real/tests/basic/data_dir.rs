@@ -39,7 +39,7 @@ async fn bounded<T>(future: impl Future<Output = T>) -> T {
 }
 
 #[tokio::test]
-async fn a_data_directory_keeps_the_nodes_key() {
+async fn data_directory_preserves_the_node_key() {
     let scratch = Scratch::new("key");
     let first = bounded(scratch.node().build()).await.unwrap();
     let (id, key) = (first.local().id(), first.local().secret_key().clone());
@@ -52,7 +52,7 @@ async fn a_data_directory_keeps_the_nodes_key() {
 }
 
 #[tokio::test]
-async fn another_key_than_the_directorys_is_refused() {
+async fn key_that_differs_from_the_stored_key_is_rejected() {
     let scratch = Scratch::new("foreign");
     let ours = SecretKey::from("ours");
     let first = scratch.node().with_secret_key(ours.clone());
@@ -69,7 +69,7 @@ async fn another_key_than_the_directorys_is_refused() {
 }
 
 #[tokio::test]
-async fn one_node_at_a_time_has_a_data_directory() {
+async fn data_directory_is_used_by_one_node_at_a_time() {
     let scratch = Scratch::new("in-use");
     let first = bounded(scratch.node().build()).await.unwrap();
     let refused = bounded(scratch.node().build()).await.map(drop).unwrap_err();
@@ -132,7 +132,7 @@ async fn a_directory_that_has_lost_its_store_is_refused() {
 }
 
 #[tokio::test]
-async fn a_node_that_cannot_be_started_leaves_the_directory_free() {
+async fn failed_start_releases_the_data_directory() {
     let scratch = Scratch::new("bind");
     let taken = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let fails = scratch.node().with_addresses([taken.local_addr().unwrap()]);
@@ -143,7 +143,7 @@ async fn a_node_that_cannot_be_started_leaves_the_directory_free() {
 }
 
 #[tokio::test]
-async fn nodes_whose_bootstrap_peer_is_gone_find_each_other_at_the_next_start() {
+async fn nodes_rediscover_each_other_after_a_restart_without_their_bootstrap_peer() {
     let scratches = ["peers-a", "peers-b"].map(Scratch::new);
     let gone = Network::builder("data")
         .no_auto_bootstrap()

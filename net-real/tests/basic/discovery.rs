@@ -21,7 +21,7 @@ async fn a_node_needs_neither_peers_nor_configuration() {
 }
 
 #[tokio::test]
-async fn a_node_alone_has_nobody_to_wait_for_when_it_departs() {
+async fn node_without_peers_shuts_down_immediately() {
     let config = Config::builder().with_graceful_departure_window(Duration::from_secs(3_600));
     let network = Network::builder("alone")
         .no_auto_bootstrap()
@@ -33,7 +33,7 @@ async fn a_node_alone_has_nobody_to_wait_for_when_it_departs() {
 }
 
 #[tokio::test]
-async fn nodes_find_each_other_and_departures_are_seen() {
+async fn nodes_discover_each_other_and_detect_departures() {
     let a = Network::builder("pair")
         .no_auto_bootstrap()
         .build()
@@ -62,7 +62,7 @@ async fn nodes_find_each_other_and_departures_are_seen() {
 }
 
 #[tokio::test]
-async fn a_bootstrap_peer_may_be_given_by_the_name_of_its_host() {
+async fn bootstrap_peer_can_be_a_host_name() {
     let a = Network::builder("named")
         .no_auto_bootstrap()
         .build()
@@ -105,7 +105,7 @@ fn a_node_may_be_used_and_dropped_outside_of_its_executor() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_secret_of_a_running_network_is_changed_node_by_node() {
+async fn network_secret_can_be_rotated_with_rolling_restarts() {
     // The primary and the accepted secret in each of the three rounds of restarts.
     let rounds = [("old", Some("new")), ("new", Some("old")), ("new", None)];
     let start = async |(secret, accepted): (&str, Option<&str>), peer: Option<&Network>| {

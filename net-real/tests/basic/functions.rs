@@ -13,7 +13,7 @@ function!(Wait = fn(u64) -> u64, "wait");
 function!(Double = fn(u64) -> u64, "double");
 
 #[tokio::test]
-async fn calls_to_a_function_that_does_not_keep_up_hold_up_no_others() {
+async fn overloaded_function_does_not_block_other_functions() {
     let (server, client): (Network, Network) = pair("flooded").await;
     let waits = Wait::handler(&server)
         .with_max_concurrent(1)

@@ -66,7 +66,7 @@ fn documented() -> BTreeMap<&'static str, &'static str> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_scrape_has_what_is_documented_and_nothing_else() {
+async fn scrape_contains_exactly_the_documented_metrics() {
     let directory = std::env::temp_dir().join(format!("smalti-metrics-{}", std::process::id()));
     let first = node(None).with_data_dir(&directory).build().await.unwrap();
     let second = node(Some(&first)).build().await.unwrap();
@@ -135,7 +135,7 @@ async fn a_scrape_has_what_is_documented_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn a_node_is_ready_once_its_groups_answer() {
+async fn node_is_ready_once_its_groups_are_online() {
     let first = node(None).build().await.unwrap();
     assert_eq!(get(&first, "/livez").await, (200, "ok\n".to_owned()));
     assert_eq!(get(&first, "/readyz").await, (200, "ok\n".to_owned()));
@@ -186,7 +186,7 @@ async fn an_unreachable_bootstrap_peer_has_a_gauge() {
 }
 
 #[tokio::test]
-async fn an_address_that_is_taken_is_named() {
+async fn error_names_the_metrics_address_in_use() {
     let taken = tokio::net::TcpListener::bind(LOOPBACK).await.unwrap();
     let address = taken.local_addr().unwrap();
     let built = node(None).with_prometheus_addr(address).build().await;
@@ -196,7 +196,7 @@ async fn an_address_that_is_taken_is_named() {
 }
 
 #[test]
-fn alerts_and_the_dashboard_ask_for_metrics_that_exist() {
+fn alerts_and_dashboard_reference_only_existing_metrics() {
     let documented = documented();
     for (file, text) in [("alerts.yml", ALERTS), ("dashboard.json", DASHBOARD)] {
         let is_part = |c: char| c.is_ascii_lowercase() || c == '_';
@@ -213,7 +213,7 @@ fn alerts_and_the_dashboard_ask_for_metrics_that_exist() {
 }
 
 #[tokio::test]
-async fn clients_that_say_nothing_keep_nobody_out() {
+async fn idle_clients_do_not_block_other_requests() {
     let network = node(None).build().await.unwrap();
     let address = network.metrics().served_at().unwrap();
     let mut silent = Vec::new();

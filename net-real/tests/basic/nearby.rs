@@ -13,7 +13,7 @@ async fn node(network: &str) -> Network {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_that_know_the_name_of_their_network_alone_find_each_other() {
+async fn nodes_discover_each_other_by_network_name_using_mdns() {
     // Concurrent test runs must use different networks.
     let name = format!("nearby {}", std::process::id());
     let (a, b, stranger) = tokio::join!(node(&name), node(&name), node("another network"));

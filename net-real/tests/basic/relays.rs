@@ -53,7 +53,7 @@ async fn behind(relay: &Network) -> Behind {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_reach_each_other_through_a_relay_until_they_find_a_straight_way() {
+async fn nodes_use_a_relay_until_they_find_a_direct_path() {
     let relay = on_loopback().with_relaying().build().await.unwrap();
     let (a, b) = (behind(&relay).await, behind(&relay).await);
     let mut consumer = b.node.streams().consume::<u32>();

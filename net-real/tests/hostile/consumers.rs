@@ -139,7 +139,7 @@ async fn a_later_subscription_of_one_consumer_replaces_the_earlier() {
 }
 
 #[tokio::test]
-async fn more_criteria_than_a_producer_evaluates_are_refused_and_known_ones_are_not() {
+async fn new_criteria_beyond_the_limit_are_refused_but_known_ones_are_accepted() {
     let network = node().await;
     let producer = network.streams().produce::<Raw>();
     let peer = Peer::new(&network, &producer).await;
@@ -165,7 +165,7 @@ async fn more_criteria_than_a_producer_evaluates_are_refused_and_known_ones_are_
 }
 
 #[tokio::test]
-async fn who_waits_for_a_place_is_told_that_the_producer_ends() {
+async fn waiting_consumer_is_notified_when_the_producer_shuts_down() {
     let network = node().await;
     let producer = network.streams().producer::<Raw>();
     let producer = producer.with_max_consumers(1).with_max_waiting(1);

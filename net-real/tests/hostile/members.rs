@@ -330,7 +330,7 @@ async fn a_proof_of_another_connection_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_node_s_own_proof_is_refused() {
+async fn reflected_proof_is_refused() {
     let pair = Pair::new().await;
     let discovery = pair.node.network.discovery().clone();
     pair.withstands(0, async |attacker: Attacker| {
@@ -360,7 +360,7 @@ async fn a_message_without_a_bond_closes_the_link() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn garbage_of_a_bonded_member_closes_its_link() {
+async fn garbage_from_a_bonded_member_closes_its_link() {
     let pair = Pair::new().await;
     // An invalid item, and an item whose payload is longer than its frame.
     for garbage in [&[0xee; 40][..], &[5; 34]] {
@@ -377,7 +377,7 @@ async fn garbage_of_a_bonded_member_closes_its_link() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bonded_member_that_does_not_speak_as_its_group_does_loses_its_link() {
+async fn invalid_group_message_from_a_bonded_member_closes_its_link() {
     let pair = Pair::new().await;
     pair.withstands(1, async |attacker: Attacker| {
         let mut link = attacker.link().await;
@@ -391,7 +391,7 @@ async fn a_bonded_member_that_does_not_speak_as_its_group_does_loses_its_link() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stranger_to_the_group_is_told_that_the_node_is_not_in_its() {
+async fn offer_for_an_unknown_group_is_refused_as_not_member() {
     let pair = Pair::new().await;
     pair.withstands(0, async |mut attacker: Attacker| {
         attacker.group = GroupId::from("another");
@@ -446,7 +446,7 @@ async fn a_proof_of_the_write_key_of_another_connection_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_without_the_write_key_that_speaks_as_a_writer_loses_its_link() {
+async fn writer_message_from_a_member_without_the_write_key_closes_its_link() {
     let pair = Pair::with_write_key(Some(WRITE_KEY)).await;
     pair.node
         .joined

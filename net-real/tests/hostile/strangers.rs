@@ -131,7 +131,7 @@ async fn incomplete_requests_are_evicted_or_time_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whatever_is_no_hello_is_closed_with_its_code() {
+async fn invalid_hello_is_closed_with_the_matching_code() {
     let node = node().await;
     let dialer = Dialer::new(&node).await;
     let garbage = [&[40, 0, 0, 0][..], &[0xee; 40]].concat();

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_panic_becomes_an_error_that_says_what_and_where() {
+    fn panic_becomes_an_error_with_message_and_location() {
         assert_eq!(catch(|| 7), Ok(7));
         let error = catch(|| panic!("no {}", "way")).unwrap_err();
         assert!(

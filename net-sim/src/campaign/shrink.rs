@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_made_smaller_is_refused() {
+    fn invalid_shrink_requests_are_rejected() {
         let fixed = Pair {
             accepts_faults: false,
         };

@@ -101,7 +101,7 @@ fn campaign(line: &str) -> (u8, String) {
 
 #[test]
 #[cfg(unix)]
-fn a_run_that_is_interrupted_says_what_has_passed_and_failed_and_where_to_go_on() {
+fn interrupted_campaign_prints_results_and_resume_hint() {
     use crate::interrupt::tests::{press_ctrl_c, told_when_interrupted};
 
     let interrupted = super::Simulated::new("cut-short", "", |seed| match seed {
@@ -137,7 +137,7 @@ fn all_scenarios_are_listed() {
 }
 
 #[test]
-fn a_run_without_failures_says_so_last_and_exits_with_zero() {
+fn passing_campaign_prints_totals_and_exits_with_zero() {
     let (code, text) = campaign("run brittle --seeds 0..6");
     assert_eq!(code, 0, "{text}");
     assert!(text.contains("360 simulated seconds, 18 events"), "{text}");
@@ -190,7 +190,7 @@ impl Write for OneLineRead {
 }
 
 #[test]
-fn the_exit_code_is_the_same_where_nobody_reads_to_the_end() {
+fn broken_pipe_does_not_change_the_exit_code() {
     for (line, expected) in [
         ("run brittle --seeds 5..=10", 1),
         ("run brittle --seeds 0..6", 0),
@@ -207,7 +207,7 @@ fn the_exit_code_is_the_same_where_nobody_reads_to_the_end() {
 }
 
 #[test]
-fn a_replay_prints_hash_events_time_and_what_else_is_asked_for() {
+fn replay_prints_hash_events_time_and_requested_details() {
     let (code, text) = campaign("replay brittle --seed 6");
     assert_eq!(code, 1);
     for part in [
@@ -233,7 +233,7 @@ fn a_replay_prints_hash_events_time_and_what_else_is_asked_for() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused_with_exit_code_two() {
+fn invalid_arguments_exit_with_code_two() {
     for line in [
         "",
         "dance",
@@ -267,7 +267,7 @@ fn what_makes_no_sense_is_refused_with_exit_code_two() {
 }
 
 #[test]
-fn a_scenario_that_is_not_determined_by_its_seed_is_found() {
+fn check_determinism_detects_a_nondeterministic_scenario() {
     let (code, text) = campaign("check-determinism brittle --seeds 0..5");
     assert_eq!((code, text.as_str()), (0, "5 seeds, 0 failures\n"));
     let (code, text) = campaign("check-determinism fickle --seeds 0..2 --jobs 1");
@@ -322,7 +322,7 @@ impl Scenario for Excused {
 }
 
 #[test]
-fn a_campaign_fails_where_too_many_runs_are_excused() {
+fn campaign_fails_if_too_many_runs_are_exempt() {
     let run = |limit, line: &str| {
         let mut out = Vec::new();
         let arguments = line.split_whitespace().map(OsString::from);

@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_order_begins_every_seed_once() {
+    fn each_order_starts_every_seed_once() {
         for (order, expected) in [
             (Order::Ascending, [0, 1, 2, 3, 4]),
             (Order::Alternating, [1, 3, 0, 2, 4]),

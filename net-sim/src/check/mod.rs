@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_seed_that_fails_is_told_with_what_it_takes() {
+    fn lowest_failing_seed_is_reported_with_its_shrunk_run() {
         let Summary { passed, failed, .. } = run_plan(&plan(&[]), "test", &fails_late);
         let (seed, error) = failed.unwrap();
         assert_eq!((seed, passed), (3, 3));
@@ -357,7 +357,7 @@ mod tests {
 
     #[test]
     #[cfg(unix)]
-    fn a_test_that_is_interrupted_says_what_has_passed_and_where_to_go_on() {
+    fn interrupted_check_prints_progress_and_resume_hint() {
         use crate::interrupt::tests::{press_ctrl_c, told_when_interrupted};
 
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn no_run_begins_once_the_time_is_over() {
+    fn no_run_starts_after_the_time_limit() {
         let summary = run_plan(&plan(&[("SMALTI_FOR", "0s")]), "test", &fails_late);
         assert!(summary.passed == 0 && summary.failed.is_none());
     }

@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn invalid_environment_variables_are_rejected() {
         for (name, value) in [
             ("SMALTI_SEED", "x"),
             ("SMALTI_SEED", "18446744073709551615"),

@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_lets_in_what_it_is_known_for() {
+    fn each_nat_type_filters_as_specified() {
         let address = |text: &str| text.parse::<SocketAddr>().unwrap();
         let (relay, other_port, other) = ("192.168.0.1:1", "192.168.0.1:2", "192.168.0.2:1");
         for (nat, lets_in) in [

@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_is_found_where_it_is_and_nowhere_else() {
+    fn host_is_found_only_at_its_current_address() {
         let mut places = Places::default();
         let [one, two] = [NodeIndex(0), NodeIndex(1)];
         let before = places.address_of(one);

@@ -42,7 +42,7 @@ mod tests {
 
     #[test]
     #[expect(clippy::disallowed_methods, reason = "applications may use tokio's timers")]
-    fn whoever_waits_for_a_run_sees_where_it_is() {
+    fn probe_reports_the_running_host_and_time() {
         let waits = |_| async {
             tokio::time::sleep(Duration::from_secs(2)).await;
             Ok(())

@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn timers_go_off_once_at_the_millisecond_that_they_were_set_for_last() {
+    fn timers_fire_once_at_their_latest_deadline() {
         assert!(Timer::of_this_host().is_none());
         let (timers, woken) = (Timers::default(), Arc::new(Mutex::new(String::new())));
         let _entered = timers.enter();

@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn packets_arrive_when_they_are_due_whoever_has_the_port_by_then() {
+    fn packets_arrive_on_time_even_if_the_port_is_reopened() {
         let mut wire = Wire::default();
         assert!(wire.send(at(0), PORT, at(5), packet(0)).is_none());
         assert_eq!(wire.open(PORT.0, PORT.1, at(0)), Some(PORT.1));
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_free_port_is_one_that_nobody_has() {
+    fn ephemeral_ports_skip_ports_in_use() {
         let mut wire = Wire::default();
         let ports = [(); 2].map(|()| wire.open(NodeIndex(0), 0, at(0)));
         assert_eq!(ports, [Some(FREE_PORTS), Some(FREE_PORTS + 1)]);

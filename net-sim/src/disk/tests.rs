@@ -32,7 +32,7 @@ fn sectors(disk: &SimDisk) -> Vec<u8> {
 }
 
 #[test]
-fn what_is_read_is_what_was_written() {
+fn reads_return_written_data() {
     let disk = disk(1);
     let mount = disk.mount();
     let file = mount.create(NAME).unwrap();
@@ -49,7 +49,7 @@ fn what_is_read_is_what_was_written() {
 }
 
 #[test]
-fn names_are_made_moved_and_removed() {
+fn files_are_created_renamed_and_removed() {
     let mount = disk(1).mount();
     mount.create("a").unwrap().write_at(0, b"a").unwrap();
     mount.create("b").unwrap();
@@ -73,7 +73,7 @@ fn names_are_made_moved_and_removed() {
 }
 
 #[test]
-fn a_crash_leaves_any_sectors_of_what_was_not_synced() {
+fn crash_retains_any_subset_of_unsynced_sectors() {
     let outcomes: BTreeSet<_> = (0..100)
         .map(|seed| {
             let disk = half_written(seed);
@@ -86,7 +86,7 @@ fn a_crash_leaves_any_sectors_of_what_was_not_synced() {
 }
 
 #[test]
-fn a_length_that_was_not_synced_survives_or_not() {
+fn unsynced_length_change_may_or_may_not_survive() {
     let lens: BTreeSet<_> = (0..100)
         .map(|seed| {
             let disk = half_written(seed);
@@ -99,7 +99,7 @@ fn a_length_that_was_not_synced_survives_or_not() {
 }
 
 #[test]
-fn what_was_synced_stays_and_a_kill_loses_nothing() {
+fn synced_data_survives_a_crash_and_a_kill_loses_nothing() {
     for seed in 0..20 {
         let disk = half_written(seed);
         disk.kill();
@@ -111,7 +111,7 @@ fn what_was_synced_stays_and_a_kill_loses_nothing() {
 }
 
 #[test]
-fn a_life_that_is_over_does_nothing() {
+fn mount_of_an_earlier_boot_has_no_effect() {
     let disk = half_written(1);
     let mount = disk.mount();
     let file = mount.open(NAME).unwrap();
@@ -142,7 +142,7 @@ fn a_failed_sync_loses_what_it_did_not_write_though_the_next_succeeds() {
 }
 
 #[test]
-fn errors_come_as_often_as_asked() {
+fn disk_errors_match_the_configured_rates() {
     let faults = DiskFaults {
         read_error_ppm: 500_000,
         write_error_ppm: 250_000,
@@ -160,7 +160,7 @@ fn errors_come_as_often_as_asked() {
 }
 
 #[test]
-fn a_full_disk_takes_no_more_and_says_so() {
+fn full_disk_rejects_growth() {
     let disk = disk(1);
     disk.set_faults(DiskFaults {
         capacity_bytes: Some(1_000),
@@ -179,7 +179,7 @@ fn a_full_disk_takes_no_more_and_says_so() {
 }
 
 #[test]
-fn the_power_goes_off_between_two_changes() {
+fn power_loss_occurs_between_two_changes() {
     let disk = half_written(1);
     let file = disk.mount().open(NAME).unwrap();
     disk.lose_power_after(1);
@@ -192,7 +192,7 @@ fn the_power_goes_off_between_two_changes() {
 }
 
 #[test]
-fn bits_rot_where_they_are_said_to() {
+fn corruption_flips_the_reported_bits() {
     let disk = half_written(1);
     disk.kill();
     let before = disk.contents(NAME).unwrap();
@@ -258,7 +258,7 @@ fn a_crash_before_syncs_have_ended_falls_between_any_two_changes() {
 }
 
 #[test]
-fn what_was_synced_before_a_name_was_given_is_durable_with_it() {
+fn data_synced_before_a_rename_is_durable_after_it() {
     for seed in 0..50 {
         let disk = SimDisk::with_pending_syncs(&Streams::new(seed));
         let mount = disk.mount();
@@ -272,7 +272,7 @@ fn what_was_synced_before_a_name_was_given_is_durable_with_it() {
 }
 
 #[test]
-fn a_directory_is_open_once_and_has_names_of_its_own() {
+fn directory_mounts_are_exclusive_and_isolated() {
     let disk = disk(1);
     let first = disk.mount_directory("one").unwrap();
     first.create(NAME).unwrap().write_at(0, b"1").unwrap();
@@ -311,7 +311,7 @@ fn faults_are_switched_on_and_off() {
 }
 
 #[test]
-fn a_write_that_is_to_fail_does_and_failures_are_counted_in_their_life() {
+fn injected_write_failures_are_counted_per_boot() {
     let disk = disk(3);
     let file = disk.mount().create(NAME).unwrap();
     file.write_at(0, &[1; 512]).unwrap();
@@ -327,7 +327,7 @@ fn a_write_that_is_to_fail_does_and_failures_are_counted_in_their_life() {
 }
 
 #[test]
-fn a_crash_says_how_many_changes_it_has_lost() {
+fn crash_counts_lost_changes() {
     let (mut none, mut all) = (0, 0);
     for seed in 0..50 {
         let disk = half_written(seed);

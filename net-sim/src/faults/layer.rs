@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn taking_the_loss_away_moves_no_latency() {
+    fn removing_packet_loss_does_not_change_latencies() {
         let lossy = LinkFaults {
             loss_ppm: 300_000,
             ..LinkFaults::default()
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn each_class_of_fault_does_what_it_says() {
+    fn each_link_fault_has_its_documented_effect() {
         let base = LinkFaults::constant(Duration::from_millis(1));
         let on_time = Some(SimTime::from(Duration::from_millis(1)));
         let all = |links| arrivals(&mut layer(links), 200);
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn a_narrow_path_makes_packets_wait_for_each_other() {
+    fn bandwidth_limit_queues_packets() {
         let links = LinkFaults {
             bandwidth: Some(100_000),
             ..LinkFaults::constant(Duration::from_millis(1))
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn cuts_are_one_way_and_are_mended_one_by_one() {
+    fn one_way_partitions_are_repaired_individually() {
         let mut layer = layer(LinkFaults::default());
         layer.apply(&Fault::PartitionOneWay(vec![A], vec![B, FAR]));
         assert!(
@@ -457,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_that_ends_leaves_the_cuts_of_others() {
+    fn ending_one_partition_leaves_overlapping_partitions() {
         let (left, right) = (vec![A, FAR], vec![B]);
         let mut layer = layer(LinkFaults::default());
         layer.apply(&Fault::Partition(left.clone(), right.clone()));
@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repair_mends_what_was_cut_however_often() {
+    fn repair_ends_all_overlapping_partitions() {
         let mut layer = layer(LinkFaults::default());
         for _ in 0..3 {
             layer.apply(&Fault::Partition(vec![A], vec![B, FAR]));

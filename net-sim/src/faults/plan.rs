@@ -554,7 +554,7 @@ mod tests {
     }
 
     #[test]
-    fn all_is_well_again_when_the_schedule_ends() {
+    fn all_faults_are_repaired_when_the_schedule_ends() {
         for seed in 0..100 {
             let mut plan = FaultPlan {
                 spared: 1,
@@ -598,7 +598,7 @@ mod tests {
     }
 
     #[test]
-    fn each_class_of_a_plan_gives_its_fault_and_its_end() {
+    fn each_fault_class_generates_its_fault_and_repair() {
         type Class = fn(&mut FaultPlan) -> &mut Option<Churn>;
         let table: [(Class, [&str; 2]); 11] = [
             (|it| &mut it.partitions, ["Partition", "EndPartition"]),
@@ -660,7 +660,7 @@ mod tests {
     }
 
     #[test]
-    fn taking_one_class_away_does_not_move_the_others() {
+    fn removing_one_fault_class_does_not_change_the_others() {
         let churn = Some(Churn {
             every: Duration::from_secs(3),
             lasts: Duration::from_secs(1),

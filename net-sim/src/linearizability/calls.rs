@@ -237,13 +237,13 @@ mod tests {
     }
 
     #[test]
-    fn calls_that_are_those_of_one_object_pass() {
+    fn linearizable_calls_pass() {
         run(false).assert_linearizable();
     }
 
     #[test]
     #[should_panic(expected = "not linearizable")]
-    fn an_answer_that_is_too_old_is_found() {
+    fn stale_output_is_detected() {
         run(true).assert_linearizable();
     }
 }

@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_packet_survives_the_way_and_no_changed_byte_does() {
+    fn packet_round_trips_and_corruption_is_detected() {
         let bytes = packet().encode();
         assert_eq!(Packet::decode(&bytes), Some(packet()));
         for place in 0..bytes.len() {

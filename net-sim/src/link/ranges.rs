@@ -74,7 +74,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn behaves_as_a_set_does(
+        fn ranges_match_reference_set(
             steps in prop::collection::vec((any::<bool>(), 0u64..60, 0u64..10), 0..40)
         ) {
             let (mut ranges, mut set) = (Ranges::default(), BTreeSet::new());

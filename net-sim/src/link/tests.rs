@@ -199,7 +199,7 @@ fn rough() -> LinkFaults {
 }
 
 #[test]
-fn both_ends_know_each_other_and_share_a_secret_that_no_other_connection_has() {
+fn handshake_exchanges_identities_and_derives_unique_secret() {
     let mut net = Net::new(1, calm());
     let (a, b) = net.connected();
     let (peer, protocol, side, remote) = net.endpoints[A].describe(a).unwrap();
@@ -234,7 +234,7 @@ fn both_ends_know_each_other_and_share_a_secret_that_no_other_connection_has() {
 }
 
 #[test]
-fn dials_fail_for_the_reason_that_is() {
+fn failed_dials_report_their_cause() {
     let mut net = Net::new(1, calm());
     let now = net.instant();
     let unknown = net.dial(A, B, "three");
@@ -252,7 +252,7 @@ fn dials_fail_for_the_reason_that_is() {
 }
 
 #[test]
-fn of_several_addresses_the_right_one_is_found() {
+fn dial_finds_peer_among_several_addresses() {
     let mut net = Net::new(1, calm());
     let (now, peer) = (net.instant(), SecretKey::from_bytes([2; 32]).peer_id());
     let both = vec![address(2), address(B)];
@@ -321,7 +321,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 40, ..ProptestConfig::default() })]
 
     #[test]
-    fn streams_arrive_whole_and_in_order_whatever_the_network_does(
+    fn streams_arrive_complete_and_in_order_on_lossy_network(
         seed in any::<u64>(),
         sizes in prop::collection::vec(0usize..60_000, 1..6),
     ) {
@@ -329,7 +329,7 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_disturb_nothing(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn garbage_packets_do_not_close_connection(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
         let mut net = Net::new(1, calm());
         let (a, _) = net.connected();
         let now = net.instant();
@@ -339,7 +339,7 @@ proptest! {
 }
 
 #[test]
-fn more_than_all_windows_hold_gets_through() {
+fn transfer_larger_than_all_windows_completes() {
     transfer(
         &mut Net::new(1, calm()),
         &[3_000_000, 2_000_000],
@@ -357,7 +357,7 @@ fn more_than_all_windows_hold_gets_through() {
 }
 
 #[test]
-fn what_is_late_on_a_path_that_varies_is_seldom_sent_again() {
+fn reordered_packets_are_rarely_retransmitted() {
     // Each packet takes 5 to 100 ms, so most packets are reordered.
     let mut net = Net::new(1, LinkFaults::default());
     let began = net.now;
@@ -373,7 +373,7 @@ fn what_is_late_on_a_path_that_varies_is_seldom_sent_again() {
 }
 
 #[test]
-fn a_reader_that_does_not_read_holds_the_writer_back() {
+fn idle_reader_applies_backpressure_to_writer() {
     let mut net = Net::new(1, calm());
     let (a, _) = net.connected();
     let stream = net.endpoints[A].open(a).unwrap().unwrap();
@@ -441,7 +441,7 @@ fn resets_and_stops_reach_the_other_side_with_their_codes() {
 }
 
 #[test]
-fn the_writer_learns_that_all_has_arrived() {
+fn writer_is_notified_of_delivery() {
     let mut net = Net::new(3, rough());
     let (a, b) = net.connected();
     let stream = net.endpoints[A].open(a).unwrap().unwrap();
@@ -456,7 +456,7 @@ fn the_writer_learns_that_all_has_arrived() {
 }
 
 #[test]
-fn a_close_carries_its_code_and_words() {
+fn close_carries_code_and_reason() {
     let mut net = Net::new(4, rough());
     let (a, b) = net.connected();
     let now = net.instant();
@@ -470,7 +470,7 @@ fn a_close_carries_its_code_and_words() {
 }
 
 #[test]
-fn two_ends_that_close_at_once_say_so_once() {
+fn simultaneous_close_sends_one_packet_per_side() {
     let mut net = Net::new(1, calm());
     let (a, b) = net.connected();
     let (now, before) = (net.instant(), net.sequence);
@@ -481,7 +481,7 @@ fn two_ends_that_close_at_once_say_so_once() {
 }
 
 #[test]
-fn live_connections_stay_and_silent_ones_time_out() {
+fn idle_connections_stay_open_and_partitioned_ones_time_out() {
     let mut net = Net::new(1, calm());
     let (a, b) = net.connected();
     net.run(Duration::from_secs(100));
@@ -508,7 +508,7 @@ fn live_connections_stay_and_silent_ones_time_out() {
 }
 
 #[test]
-fn a_peer_that_has_started_again_resets_the_connection() {
+fn restarted_peer_resets_connection() {
     let mut net = Net::new(1, calm());
     let (a, _) = net.connected();
     net.endpoints[B] = endpoint(B, 1);
@@ -547,7 +547,7 @@ fn datagrams_arrive_at_most_once() {
 }
 
 #[test]
-fn a_closed_endpoint_tells_all_and_takes_nothing_more() {
+fn closed_endpoint_notifies_peers_and_ignores_dials() {
     let mut net = Net::new(1, calm());
     let (_, b) = net.connected();
     let now = net.instant();

@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn equal_times_keep_the_order_in_which_they_came() {
+    fn items_with_equal_times_are_fifo() {
         let mut queue = Queue::new();
         for (time, item) in [(5, 'c'), (1, 'a'), (5, 'd'), (1, 'b'), (5, 'e')] {
             queue.push(SimTime::from_nanos(time), item);

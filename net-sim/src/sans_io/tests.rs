@@ -207,7 +207,7 @@ fn a_link_opens_after_one_round_trip() {
 }
 
 #[test]
-fn messages_keep_their_order_however_latencies_fall() {
+fn messages_stay_ordered_under_loss_and_reordering() {
     let rough = LinkFaults {
         loss_ppm: 100_000,
         reorder_ppm: 300_000,
@@ -221,7 +221,7 @@ fn messages_keep_their_order_however_latencies_fall() {
 }
 
 #[test]
-fn loss_shows_as_delay() {
+fn packet_loss_appears_as_delay() {
     let (mut world, link) = linked();
     let lossy = LinkFaults {
         loss_ppm: 500_000,
@@ -271,7 +271,7 @@ fn a_long_partition_closes_both_ends_and_the_tail_is_lost() {
 }
 
 #[test]
-fn under_a_one_way_cut_the_deaf_end_closes_first() {
+fn one_way_partition_closes_receiving_end_first() {
     let (mut world, link) = linked();
     world.apply(Fault::PartitionOneWay(vec![A], vec![B]));
     world.input(A, Hear::Do(Do::Send(link, 1)));
@@ -283,7 +283,7 @@ fn under_a_one_way_cut_the_deaf_end_closes_first() {
 }
 
 #[test]
-fn an_end_that_timed_out_resets_the_other_once_they_reach_each_other() {
+fn timed_out_end_resets_peer_after_partition_heals() {
     let (mut world, _) = linked();
     world.apply(Fault::PartitionOneWay(vec![A], vec![B]));
     world.run_until(at(12_000));
@@ -293,7 +293,7 @@ fn an_end_that_timed_out_resets_the_other_once_they_reach_each_other() {
 }
 
 #[test]
-fn what_was_sent_before_a_crash_arrives_and_the_peer_times_out() {
+fn messages_sent_before_crash_arrive_and_peer_times_out() {
     let (mut world, link) = linked();
     world.input(A, Hear::Do(Do::Send(link, 1)));
     world.apply(Fault::Crash(A));
@@ -304,7 +304,7 @@ fn what_was_sent_before_a_crash_arrives_and_the_peer_times_out() {
 }
 
 #[test]
-fn a_node_that_restarts_resets_the_links_of_its_former_life() {
+fn restarted_node_resets_links_of_previous_boot() {
     let (mut world, link) = linked();
     world.apply(Fault::Crash(A));
     world.run_until(at(2_000));
@@ -316,7 +316,7 @@ fn a_node_that_restarts_resets_the_links_of_its_former_life() {
 }
 
 #[test]
-fn a_crash_falls_between_two_outputs_of_one_drain() {
+fn crash_can_occur_between_outputs_of_one_step() {
     let (mut world, link) = linked();
     world.apply(Fault::CrashAfter(A, 3));
     world.input(A, Hear::Do(Do::SendAll(link, 10)));
@@ -344,7 +344,7 @@ fn a_node_that_is_down_is_dialled_until_it_is_up_again() {
 }
 
 #[test]
-fn dialling_in_vain_ends() {
+fn dial_to_unreachable_node_times_out() {
     let mut world = talk(LinkFaults::constant(Duration::from_millis(10)));
     world.apply(Fault::PartitionOneWay(vec![B], vec![A]));
     world.input(A, Hear::Do(Do::Connect(B)));
@@ -368,7 +368,7 @@ fn a_refused_link_never_opens() {
 }
 
 #[test]
-fn finishing_lets_all_arrive_and_closing_need_not() {
+fn finish_delivers_all_messages_but_close_may_not() {
     let (mut world, link) = linked();
     world.input(A, Hear::Do(Do::SendAll(link, 100)));
     world.input(A, Hear::Do(Do::Finish(link)));
@@ -388,7 +388,7 @@ fn finishing_lets_all_arrive_and_closing_need_not() {
 }
 
 #[test]
-fn a_sender_that_is_not_kept_up_with_loses_its_link() {
+fn queue_overflow_closes_link() {
     let (mut world, link) = linked();
     world.input(A, Hear::Do(Do::SendAll(link, 2_000)));
     world.run_until(at(60_000));
@@ -398,7 +398,7 @@ fn a_sender_that_is_not_kept_up_with_loses_its_link() {
 }
 
 #[test]
-fn a_paused_node_hears_all_when_it_goes_on() {
+fn paused_node_receives_backlog_on_resume() {
     let (mut world, link) = linked();
     world.input(B, Hear::Do(Do::WakeAfter(500)));
     world.apply(Fault::Pause(B));
@@ -417,7 +417,7 @@ fn a_paused_node_hears_all_when_it_goes_on() {
 }
 
 #[test]
-fn a_slow_node_hears_one_thing_after_the_other_and_all_in_order() {
+fn slow_node_processes_inputs_sequentially_and_in_order() {
     let (mut world, link) = linked();
     let begun = world.now();
     let heard_after = |world: &mut Talk, millis| {
@@ -454,7 +454,7 @@ fn a_clock_that_runs_fast_wakes_early() {
 }
 
 #[test]
-fn a_deadline_that_moves_away_wakes_once() {
+fn postponed_deadline_fires_once() {
     let mut world = talk(LinkFaults::default());
     for round in 0..10 {
         world.input_at(at(round * 10), A, Hear::Do(Do::WakeAfter(50)));
@@ -468,7 +468,7 @@ fn a_deadline_that_moves_away_wakes_once() {
 
 #[test]
 #[should_panic(expected = "without any time passing")]
-fn messages_that_take_no_time_and_never_end_are_reported() {
+fn livelock_without_time_passing_is_reported() {
     let mut world = talk(LinkFaults::default());
     for number in 0..2_000_000 {
         world.input_at(at(1), A, Hear::Do(Do::Send(LinkId::for_test(number), 0)));
@@ -541,7 +541,7 @@ fn echoes(limit: u64) -> EventLoop<Echo, Canyon> {
 }
 
 #[test]
-fn a_run_within_its_limit_of_effort_goes_on() {
+fn run_within_step_limit_continues() {
     assert_eq!(echoes(1_000).busiest_second(), 1_000);
 }
 
@@ -602,7 +602,7 @@ fn crowd(seed: u64, schedule: Option<&FaultSchedule>) -> Talk {
 }
 
 #[test]
-fn one_seed_gives_one_trace_and_another_seed_another() {
+fn trace_is_determined_by_seed() {
     let first = crowd(7, None);
     assert!(first.trace().events() > 2_000);
     assert_eq!(first.trace().hash(), crowd(7, None).trace().hash());
@@ -621,7 +621,7 @@ fn a_run_is_replayed_from_its_recorded_faults() {
 }
 
 #[test]
-fn whatever_the_faults_a_link_opens_once_and_its_messages_have_no_gap() {
+fn link_opens_once_and_delivers_without_gaps_under_faults() {
     let mut messages = 0;
     for seed in 0..100 {
         let world = crowd(seed, None);
@@ -655,7 +655,7 @@ fn the_trace_is_the_same_in_every_build_and_process() {
 }
 
 #[test]
-fn a_recorded_trace_shows_what_happened() {
+fn recorded_trace_describes_inputs() {
     let mut world = talk(LinkFaults::default());
     world.trace_mut().record_lines(0..10);
     world.input(A, Hear::Do(Do::Connect(B)));
@@ -711,7 +711,7 @@ impl Environment<Counter> for Nothing {
 }
 
 #[test]
-fn datagrams_are_lost_and_doubled_one_by_one() {
+fn datagrams_are_dropped_and_duplicated_independently() {
     let mut world = EventLoop::new(1, Nothing);
     world.add_node();
     world.add_node();
@@ -734,7 +734,7 @@ fn datagrams_are_lost_and_doubled_one_by_one() {
 }
 
 #[test]
-fn a_reply_of_the_disk_does_not_reach_the_next_life_and_a_datagram_does() {
+fn restart_drops_replies_but_not_datagrams() {
     let mut world = EventLoop::new(1, Nothing);
     let node = world.add_node();
     let (_, context) = world.environment_mut();

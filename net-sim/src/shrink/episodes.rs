@@ -57,7 +57,7 @@ mod tests {
     use crate::time::SimTime;
 
     #[test]
-    fn an_end_belongs_to_the_fault_that_it_takes_back() {
+    fn repair_is_grouped_with_its_fault() {
         let (a, b) = (NodeIndex(0), NodeIndex(1));
         let table = [
             (Fault::Crash(a), 0, 0),

@@ -95,14 +95,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_needed_stays() {
+    fn minimize_keeps_required_items() {
         assert_eq!(minimize(vec![1, 2, 3], |_| true), [0; 0]);
         assert_eq!(minimize(vec![1, 2, 3], |left| left.len() == 3), [1, 2, 3]);
         assert_eq!(minimize((0..50).collect(), |left| left.contains(&49)), [49]);
     }
 
     #[test]
-    fn failures_that_differ_in_numbers_alone_are_the_same() {
+    fn kind_of_ignores_numbers() {
         let kind = kind_of("panic at src/a.rs:7: n4 has 17 of 5.2s");
         assert_eq!(kind, kind_of("panic at src/a.rs:7: n2 has 9 of 11ms"));
         assert_ne!(kind, kind_of("panic at src/a.rs:8: n4 has 17 of 5.2s"));

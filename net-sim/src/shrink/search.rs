@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_is_left_out_together_with_its_end() {
+    fn fault_is_removed_together_with_its_repair() {
         let (found, _) = searched(usize::MAX, is_wrong);
         let faults: Vec<&Fault> = found.faults.events.iter().map(|it| &it.fault).collect();
         let node = NodeIndex(17);
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_runs_twice_while_the_search_gets_more_patient() {
+    fn no_candidate_runs_twice_as_patience_grows() {
         let (found, runs) = searched(usize::MAX, |_| false);
         assert_eq!(found.operations.len(), 100);
         for (number, run) in runs.iter().enumerate() {
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_search_that_is_cut_short_gives_a_run_that_fails() {
+    fn interrupted_search_returns_failing_run() {
         for runs_max in 0..20 {
             let (found, runs) = searched(runs_max, is_wrong);
             assert!(is_wrong(&found) && runs.len() == runs_max);

@@ -23,7 +23,7 @@ fn follow(map: &mut BTreeMap<u32, u32>, change: &MapChange<u32, u32>) {
 }
 
 #[test]
-fn who_follows_the_changes_comes_to_the_contents() {
+fn replaying_changes_reproduces_contents() {
     // A reader that catches up from a snapshot would lag.
     let simulation = Simulation::new(121)
         .with_production_settings()
@@ -67,7 +67,7 @@ fn who_follows_the_changes_comes_to_the_contents() {
 }
 
 #[test]
-fn what_is_acknowledged_at_one_host_is_awaited_at_another() {
+fn reader_can_await_version_written_on_another_host() {
     let simulation = Simulation::new(122)
         .service("a", |network| async move {
             let map = Numbers::builder(&network, ID).online_writer().await?;

@@ -86,7 +86,7 @@ async fn auditor(network: Network, made: Rc<Cell<u32>>) -> AppResult {
 }
 
 #[test]
-fn money_is_neither_lost_nor_made_while_tellers_crash() {
+fn transfers_preserve_total_while_tellers_crash() {
     check(3, |seed| {
         let made = Rc::new(Cell::new(0));
         let counted = made.clone();

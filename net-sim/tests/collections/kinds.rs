@@ -25,7 +25,7 @@ fn out_of_bounds<C, R>(result: &Result<R, WriteError<C>>) -> (u64, u64) {
 }
 
 #[test]
-fn a_vec_tells_each_writer_what_became_of_its_operation() {
+fn vec_operations_return_their_results() {
     let simulation = Simulation::new(111)
         .service("a", |network| async move {
             let items = Items::builder(&network, ID).online_writer().await?;
@@ -77,7 +77,7 @@ fn a_vec_tells_each_writer_what_became_of_its_operation() {
 }
 
 #[test]
-fn a_set_tells_what_is_new() {
+fn set_operations_report_new_elements() {
     let simulation = Simulation::new(112).host("a", |network| async move {
         let set = Set::<u32>::builder(&network, ID).online_writer().await?;
         let other = Set::<u32>::builder(&network, "other")
@@ -99,7 +99,7 @@ fn a_set_tells_what_is_new() {
 }
 
 #[test]
-fn what_is_popped_from_a_queue_goes_to_one_host_alone() {
+fn each_queue_entry_is_popped_by_exactly_one_host() {
     const ENTRIES: usize = 60;
     let popped: Rc<RefCell<Vec<u32>>> = Rc::default();
     let mut simulation = Simulation::new(113);
@@ -188,7 +188,7 @@ fn a_queue_is_ordered_by_priority_from_both_ends() {
 }
 
 #[test]
-fn of_those_who_race_for_a_once_one_wins_and_all_learn_what_it_wrote() {
+fn racing_once_writers_agree_on_one_winner() {
     let results: Rc<RefCell<Vec<Result<(), String>>>> = Rc::default();
     let mut simulation = Simulation::new(115);
     for name in HOSTS {
@@ -226,7 +226,7 @@ fn of_those_who_race_for_a_once_one_wins_and_all_learn_what_it_wrote() {
 }
 
 #[test]
-fn who_awaits_a_value_is_told_once_it_is_written() {
+fn await_value_returns_after_write() {
     let simulation = Simulation::new(116)
         .service("a", |network| async move {
             let once = Once::<u64>::builder(&network, ID).online_writer().await?;
@@ -258,7 +258,7 @@ async fn count(cell: &collections::CellWriter<u64>, times: u64) -> AppResult {
 }
 
 #[test]
-fn no_exchange_is_lost_between_hosts() {
+fn concurrent_compare_exchange_loses_no_update() {
     const TIMES: u64 = 15;
     let mut simulation = Simulation::new(117);
     for name in HOSTS {

@@ -40,7 +40,7 @@ fn expected(hosts: &[&str]) -> Vec<(String, u64)> {
 }
 
 #[test]
-fn what_each_writes_all_read_in_the_same_order() {
+fn readers_observe_all_writes_in_same_order() {
     let mut simulation = Simulation::new(101);
     // All readers must observe the same contents at each index.
     let seen: Seen = Rc::default();
@@ -95,7 +95,7 @@ fn what_each_writes_all_read_in_the_same_order() {
 }
 
 #[test]
-fn a_map_tells_each_writer_what_became_of_its_operation() {
+fn map_operations_return_their_results() {
     let simulation = Simulation::new(105).host("a", |network| async move {
         let map = Map::<u32, u32>::builder(&network, ID)
             .online_writer()
@@ -122,7 +122,7 @@ fn a_map_tells_each_writer_what_became_of_its_operation() {
 }
 
 #[test]
-fn a_map_outlives_its_leader_and_loses_nothing() {
+fn map_survives_leader_crash_without_losing_writes() {
     let acknowledged = Rc::new(RefCell::new(BTreeMap::new()));
     let mut simulation = Simulation::new(102);
     let leaders: Rc<RefCell<BTreeMap<&str, bool>>> = Rc::default();
@@ -178,7 +178,7 @@ fn a_map_outlives_its_leader_and_loses_nothing() {
 }
 
 #[test]
-fn who_comes_late_is_given_a_snapshot_while_writes_go_on() {
+fn late_joiner_receives_snapshot_while_writes_continue() {
     // Retain so little of the log that a late joiner needs a snapshot.
     let config = || {
         let consensus = ConsensusConfig::default()
@@ -246,7 +246,7 @@ fn who_comes_late_is_given_a_snapshot_while_writes_go_on() {
 }
 
 #[test]
-fn a_collection_is_open_once_on_a_node_and_ends_with_its_last_handle() {
+fn collection_opens_once_per_node_and_stops_on_leave() {
     let simulation = Simulation::new(104).host("a", |network| async move {
         let map = Numbers::builder(&network, ID).online_writer().await?;
         let again = Numbers::reader(&network, ID).await;

@@ -102,7 +102,7 @@ async fn follow(network: Network) -> AppResult {
 }
 
 #[test]
-fn who_follows_a_generation_that_is_discarded_is_told_and_goes_on_in_the_other() {
+fn change_feed_lags_and_continues_in_surviving_generation() {
     let done: Rc<Cell<u32>> = Rc::default();
     let writer = |keys, value| {
         let done = done.clone();
@@ -150,7 +150,7 @@ async fn reapply(network: Network, done: Rc<Cell<u32>>) -> AppResult {
 }
 
 #[test]
-fn what_was_discarded_is_written_again_where_nothing_else_is_there() {
+fn reapply_writes_discarded_entries_unless_they_conflict() {
     let done: Rc<Cell<u32>> = Rc::default();
     let has_all: Rc<Cell<bool>> = Rc::default();
     let (written, seen) = (done.clone(), has_all.clone());

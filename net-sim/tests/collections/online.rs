@@ -42,7 +42,7 @@ fn written(seed: u64) -> (Simulation, Rc<Cell<bool>>) {
 }
 
 #[test]
-fn who_is_online_has_what_was_there_when_it_found_the_leader() {
+fn online_node_has_entries_committed_before_it_found_leader() {
     let (simulation, is_done) = written(141);
     let simulation = simulation.host("late", move |network| {
         let is_done = is_done.clone();
@@ -60,7 +60,7 @@ fn who_is_online_has_what_was_there_when_it_found_the_leader() {
 }
 
 #[test]
-fn an_online_reader_has_what_was_acknowledged_before() {
+fn online_reader_has_previously_acknowledged_writes() {
     let (simulation, is_done) = written(142);
     let simulation = simulation.host("late", move |network| {
         let is_done = is_done.clone();

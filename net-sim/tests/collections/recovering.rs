@@ -67,7 +67,7 @@ async fn live(network: Network, key: u32, board: Board) -> AppResult {
 }
 
 #[test]
-fn a_map_without_quorum_says_who_is_missing_and_goes_on_when_it_is_told_to() {
+fn map_without_quorum_reports_missing_writers_and_recovers_on_request() {
     let board = Board::default();
     let mut simulation = Simulation::new(161).duration(Duration::from_secs(180));
     for (key, name) in (0..).zip(HOSTS) {

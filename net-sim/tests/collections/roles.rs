@@ -38,7 +38,7 @@ async fn has(map: &MapReader<u32, u32>, key: u32, value: u32) {
 }
 
 #[test]
-fn readers_follow_the_writers_through_the_loss_of_all() {
+fn readers_follow_through_loss_of_all_writers() {
     let lives: Rc<RefCell<u32>> = Rc::default();
     let (of_writer, of_script) = (lives.clone(), lives.clone());
     // The name of each reader with each boot of the writer whose writes it has seen.
@@ -98,7 +98,7 @@ fn readers_follow_the_writers_through_the_loss_of_all() {
 }
 
 #[test]
-fn another_writer_has_what_readers_have_kept_of_the_only_one() {
+fn new_writer_is_restored_from_readers() {
     let is_gone: Rc<RefCell<bool>> = Rc::default();
     let read: Rc<RefCell<u32>> = Rc::default();
     let (of_first, of_reader, of_second) = (read.clone(), read.clone(), read);
@@ -168,7 +168,7 @@ async fn never_online(network: Network, config: CollectionConfig) -> AppResult {
 }
 
 #[test]
-fn those_that_differ_in_who_may_write_do_not_meet() {
+fn nodes_with_different_write_keys_do_not_join_each_other() {
     let simulation = Simulation::new(162)
         .service("writer", |network| async move {
             let map = Numbers::builder(&network, ID)
@@ -193,7 +193,7 @@ fn those_that_differ_in_who_may_write_do_not_meet() {
 }
 
 #[test]
-fn several_writers_decide_and_a_reader_reads_when_one_of_them_is_lost() {
+fn reader_stays_available_when_one_of_several_writers_crashes() {
     let written: Rc<RefCell<u32>> = Rc::default();
     let mut simulation = Simulation::new(163);
     for (place, name) in (0..).zip(["a", "b", "c"]) {

@@ -64,7 +64,7 @@ fn conflict() -> SchemaConflict {
 }
 
 #[test]
-fn who_comes_with_other_keys_is_refused_and_the_others_go_on() {
+fn node_with_different_key_type_is_rejected_and_others_continue() {
     let told = Rc::new(Cell::new(0));
     let mut simulation = Simulation::new(131);
     for name in ["a", "b"] {
@@ -118,7 +118,7 @@ fn who_comes_with_other_keys_is_refused_and_the_others_go_on() {
 }
 
 #[test]
-fn of_two_builds_that_begin_together_one_is_refused() {
+fn one_of_two_incompatible_builds_starting_together_is_rejected() {
     let results: Rc<RefCell<Vec<Option<OpenError>>>> = Rc::default();
     let mut simulation = Simulation::new(132);
     for name in ["a", "b"] {
@@ -168,7 +168,7 @@ fn of_two_builds_that_begin_together_one_is_refused() {
 }
 
 #[test]
-fn a_reader_of_other_keys_learns_it_from_the_first_write() {
+fn reader_with_different_key_type_stops_at_first_write() {
     let simulation = Simulation::new(133)
         .service("a", |network| async move {
             let map = Before::writer(&network, ID).await?;
@@ -195,7 +195,7 @@ fn a_reader_of_other_keys_learns_it_from_the_first_write() {
 }
 
 #[test]
-fn a_write_error_says_what_is_wrong() {
+fn write_error_describes_schema_conflict() {
     let error = WriteError::<Before>::Schema(conflict());
     let says = error.to_string();
     assert!(
@@ -287,7 +287,7 @@ async fn trade<P: Price>(network: Network, host: usize, board: Rc<Board>) -> App
 }
 
 #[test]
-fn nodes_of_two_versions_share_a_map_while_one_after_the_other_is_replaced() {
+fn two_versions_share_map_during_rolling_upgrade() {
     let board = Rc::new(Board::default());
     let mut simulation = Simulation::new(134).duration(Duration::from_secs(180));
     for (host, name) in HOSTS.into_iter().enumerate() {
@@ -353,7 +353,7 @@ mod more {
 
 /// An upgraded node must not stop the older nodes by writing a value that they cannot decode.
 #[test]
-fn a_value_that_a_voter_cannot_read_is_refused_until_all_can() {
+fn new_variant_is_rejected_until_all_voters_can_decode_it() {
     let refused = Rc::new(Cell::new(0));
     let are_new: Rc<[Cell<bool>; 3]> = Rc::default();
     let mut simulation = Simulation::new(135);

@@ -74,7 +74,7 @@ fn adding(warm_start: &WarmStart, seed: u32, others: u32) -> Simulation {
 }
 
 #[test]
-fn each_seed_finds_what_the_warm_start_holds_and_nothing_of_other_seeds() {
+fn each_seed_sees_warm_start_but_no_writes_of_other_seeds() {
     let first = filling(Simulation::new(7).network("filled"));
     let warm_start = first.run_to_warm_start().unwrap();
     let hashes: BTreeSet<u64> = (0..5)
@@ -90,7 +90,7 @@ fn each_seed_finds_what_the_warm_start_holds_and_nothing_of_other_seeds() {
 }
 
 #[test]
-fn a_warm_start_goes_on_from_another_and_a_new_host_knows_the_time() {
+fn warm_starts_can_be_chained_and_new_hosts_inherit_time() {
     let first = filling(Simulation::new(7)).run_to_warm_start().unwrap();
     let second = adding(&first, 1, FILLED).run_to_warm_start().unwrap();
     let joined = adding(&second, 2, FILLED + 1).host("new", async |network| {
@@ -109,7 +109,7 @@ fn a_run_that_fails_leaves_no_warm_start() {
 
 #[test]
 #[cfg(feature = "full")]
-fn real_stores_go_on_from_real_stores_alone() {
+fn real_stores_require_warm_start_with_real_stores() {
     let real = filling(Simulation::new(7).with_real_stores());
     let real = real.run_to_warm_start().unwrap();
     adding(&real, 1, FILLED).run().unwrap();

@@ -82,7 +82,7 @@ async fn spoil_and_restore(network: Network, shared: Shared) -> AppResult {
 }
 
 #[test]
-fn a_backup_is_put_back_on_all_members_though_one_crashes_meanwhile() {
+fn restore_reaches_all_members_despite_concurrent_crash() {
     check(5, |seed| {
         let shared = Shared::default();
         let mut simulation = Simulation::new(seed).duration(Duration::from_secs(120));
@@ -252,7 +252,7 @@ async fn skip(network: Network, shared: Poisoned) -> AppResult {
 }
 
 #[test]
-fn a_group_goes_on_once_all_pass_over_the_entry_that_has_stopped_it() {
+fn poisoned_group_resumes_after_all_members_skip_entry() {
     let shared = Poisoned::default();
     let mut simulation = Simulation::new(3).duration(Duration::from_secs(120));
     for name in HOSTS {
@@ -294,7 +294,7 @@ fn a_group_goes_on_once_all_pass_over_the_entry_that_has_stopped_it() {
 
 /// Backup and restore must also work for a stateless group.
 #[test]
-fn a_group_without_a_state_has_a_backup() {
+fn stateless_group_supports_backup_and_restore() {
     let simulation = Simulation::new(4).host("a", |network| async move {
         let group = network.groups().with_key(GroupKey::from_bytes([7; 32]));
         let group = group.with_state_machine(NoOp::default()).join().await?;

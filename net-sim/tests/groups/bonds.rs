@@ -46,6 +46,6 @@ fn two_members_bond() {
 }
 
 #[test]
-fn five_members_bond_each_with_each() {
+fn five_members_form_full_mesh() {
     members(1, 5).run_twice().expect("all bond");
 }

@@ -122,7 +122,7 @@ fn no_second_group_is_created_if_the_bootstrap_peer_is_replaced() {
 /// All nodes use the same bootstrap address, including the node at that address, which must
 /// recognize itself.
 #[test]
-fn the_node_at_the_address_may_be_given_it_too() {
+fn bootstrap_peer_accepts_its_own_address() {
     let (notes, phase) = (Notes::default(), Rc::new(Cell::new(Phase::Begun)));
     let own = notes.clone();
     let mut simulation = Simulation::new(42).service_with(

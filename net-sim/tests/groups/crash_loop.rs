@@ -34,7 +34,7 @@ async fn writes(network: Network, name: &'static str) -> AppResult {
 }
 
 #[test]
-fn a_node_in_a_crash_loop_costs_the_others_no_write() {
+fn crash_looping_member_does_not_fail_writes_of_others() {
     for seed in 0..2 {
         let simulation = Simulation::new(seed)
             .host("a", |network| writes(network, "a"))

@@ -139,7 +139,7 @@ fn run(too_much: [u64; 3]) -> Told {
 }
 
 #[test]
-fn a_run_fails_where_members_hold_something_else() {
+fn simulation_fails_if_member_states_diverge() {
     let error = members([0, 0, 1], &Rc::default()).run().unwrap_err();
     let Cause::StatesDiffer { hosts, entry } = &error.cause else {
         panic!("{error}");
@@ -152,7 +152,7 @@ fn a_run_fails_where_members_hold_something_else() {
 }
 
 #[test]
-fn a_member_that_holds_something_else_than_a_majority_stops() {
+fn member_that_diverges_from_majority_stops() {
     let told = run([0, 0, 1]);
     let [(2, Stopped::Diverged(_))] = told.stopped[..] else {
         panic!("{:?}", told.stopped)

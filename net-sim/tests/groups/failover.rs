@@ -88,7 +88,7 @@ fn pause(seed: u64, fault: Fault) -> Duration {
 }
 
 #[test]
-fn a_leader_that_is_gone_or_hears_nobody_is_replaced_within_little_more_than_an_election_timeout() {
+fn crashed_or_isolated_leader_is_replaced_in_about_one_election_timeout() {
     let timeout = ConsensusConfig::default().election_timeout;
     for fault in [Fault::Crash, Fault::Deaf] {
         let mut pauses: Vec<Duration> = (0..SEEDS).map(|seed| pause(seed, fault)).collect();

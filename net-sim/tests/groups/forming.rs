@@ -24,7 +24,7 @@ async fn lines(group: &Group<Journal>, count: usize) -> Result<Vec<Line>, QueryE
 }
 
 #[test]
-fn three_hosts_form_a_group_and_come_to_the_same_history() {
+fn three_hosts_form_group_and_apply_same_history() {
     let simulation = HOSTS
         .into_iter()
         .fold(Simulation::new(1), |simulation, name| {
@@ -54,7 +54,7 @@ fn three_hosts_form_a_group_and_come_to_the_same_history() {
 }
 
 #[test]
-fn a_lone_host_is_a_group() {
+fn single_host_forms_group() {
     let simulation = Simulation::new(2).host("a", |network| async move {
         let group = join(&network).await?;
         group.when().is_leader().await?;
@@ -100,7 +100,7 @@ fn many_commands_are_executed_in_their_order() {
 }
 
 #[test]
-fn the_group_goes_on_without_its_leader() {
+fn group_stays_available_after_leader_crash() {
     let notes = Notes::default();
     let mut simulation = Simulation::new(4);
     for name in HOSTS {
@@ -158,7 +158,7 @@ fn a_group_without_a_state_machine_elects_a_leader() -> AppResult {
 }
 
 #[test]
-fn a_node_with_another_storage_is_named_on_both_sides_and_creates_no_group() {
+fn storage_mismatch_is_reported_on_both_sides_and_creates_no_group() {
     let mut simulation = Simulation::new(31);
     for name in ["a", "b"] {
         simulation = simulation.host(name, |network| async move {

@@ -19,7 +19,7 @@ fn line(number: u32) -> Line {
 }
 
 #[test]
-fn who_has_left_gets_commands_and_queries_back_and_may_join_again() {
+fn requests_fail_after_leave_and_node_can_rejoin() {
     let simulation = Simulation::new(21).host("a", |network| async move {
         let group = join(&network).await?;
         assert!(matches!(
@@ -43,7 +43,7 @@ fn who_has_left_gets_commands_and_queries_back_and_may_join_again() {
 }
 
 #[test]
-fn a_leader_that_leaves_hands_over_and_its_writes_stay() {
+fn leaving_leader_transfers_leadership_and_keeps_writes() {
     let hosts = ["a", "b", "c"];
     let mut simulation = Simulation::new(22);
     for name in hosts {
@@ -96,7 +96,7 @@ fn dropping_the_last_handle_leaves() {
 }
 
 #[test]
-fn a_node_that_was_away_while_all_others_left_goes_on_alone() {
+fn member_partitioned_while_all_others_left_continues_alone() {
     for (seed, later) in [(24, 0), (25, 10)] {
         the_last_goes_on(seed, Duration::from_secs(later));
     }

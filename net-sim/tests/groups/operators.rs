@@ -124,7 +124,7 @@ fn hosts(seed: u64, names: &Names, wishes: &Rc<RefCell<Wishes>>) -> Simulation {
 }
 
 #[test]
-fn an_operator_hands_over_leadership_removes_a_dead_voter_and_has_the_last_one_go_on() {
+fn operator_transfers_leadership_removes_dead_voter_and_forces_recovery() {
     let (names, wishes) = (Names::default(), Rc::default());
     let simulation = hosts(7, &names, &wishes);
     let simulation = simulation.service_with(

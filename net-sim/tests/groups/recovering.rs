@@ -105,7 +105,7 @@ fn hosts(seed: u64, storage: Storage, board: &Board) -> Simulation {
 }
 
 #[test]
-fn a_majority_in_memory_that_starts_again_costs_nothing_that_one_is_left_to_know() {
+fn in_memory_majority_restart_loses_no_write_if_one_member_survives() {
     let board = Board::default();
     let seen = board.clone();
     let simulation = hosts(41, Storage::InMemory, &board).script(move |control| {
@@ -149,7 +149,7 @@ fn a_majority_in_memory_that_starts_again_costs_nothing_that_one_is_left_to_know
 }
 
 #[test]
-fn a_durable_group_stands_still_until_an_operator_has_it_go_on() {
+fn durable_group_without_quorum_waits_for_forced_recovery() {
     let board = Board::default();
     let seen = board.clone();
     let simulation = hosts(42, Storage::Durable, &board).script(move |control| {
@@ -213,7 +213,7 @@ async fn belong(network: Network, belongings: Belongings) -> AppResult {
 }
 
 #[test]
-fn a_host_is_told_of_a_reform_once_no_crash_takes_it_back() {
+fn recovery_is_reported_only_after_it_is_durable() {
     let belongings = Belongings::default();
     let mut simulation = Simulation::new(43).duration(Duration::from_secs(180));
     for name in ["a", "b", "c"] {

@@ -46,7 +46,7 @@ async fn work(
 }
 
 #[test]
-fn of_a_group_cut_in_two_the_minority_stands_still_and_nothing_acknowledged_is_lost() {
+fn partitioned_minority_is_unavailable_and_no_acknowledged_write_is_lost() {
     let notes = Notes::default();
     let mut simulation = Simulation::new(11).duration(Duration::from_secs(120));
     let peers = HOSTS.map(|host| (simulation.peer_id(host), host));

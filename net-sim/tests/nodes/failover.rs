@@ -79,7 +79,7 @@ async fn serve(network: Network, host: usize, active: Active) -> AppResult {
 const LIMIT: Duration = Duration::from_millis(1_500);
 
 #[test]
-fn a_group() {
+fn group_leader_fails_over() {
     measure("group", LIMIT, |network, host, active| {
         Box::pin(async move {
             if host == 3 {
@@ -99,7 +99,7 @@ fn a_group() {
 }
 
 #[test]
-fn a_call() {
+fn call_fails_over() {
     measure("call", LIMIT, |network, host, active| match host {
         3 => Box::pin(async move {
             sleep(3 * SECOND).await;
@@ -116,7 +116,7 @@ fn a_call() {
 }
 
 #[test]
-fn a_job() {
+fn job_fails_over() {
     measure("job", LIMIT, |network, host, active| match host {
         3 => Box::pin(async move {
             sleep(3 * SECOND).await;
@@ -134,7 +134,7 @@ fn a_job() {
 }
 
 #[test]
-fn a_standby_producer() {
+fn standby_producer_takes_over() {
     measure("standby producer", LIMIT, |network, host, active| {
         Box::pin(async move {
             if host == 3 {
@@ -156,7 +156,7 @@ fn a_standby_producer() {
 }
 
 #[test]
-fn a_lease() {
+fn lease_fails_over() {
     measure("lease", 14 * SECOND, |network, host, active| {
         Box::pin(async move {
             if host == 3 {

@@ -57,7 +57,7 @@ async fn serve(handlers: Vec<Result<Handler, HandlerError>>) -> AppResult {
 }
 
 #[test]
-fn a_call_has_a_reply_or_says_why_not() {
+fn call_returns_reply_or_specific_error() {
     check(4, |seed| {
         let server = |network: Network| async move {
             let half = Half::handler(&network).serve(|number, _| async move {
@@ -128,7 +128,7 @@ fn a_call_has_a_reply_or_says_why_not() {
 }
 
 #[test]
-fn long_requests_that_wait_keep_none_from_running() {
+fn queued_large_requests_do_not_block_execution() {
     const LEN: usize = 512 << 10;
     check(2, |seed| {
         let server = |network: Network| async move {
@@ -162,7 +162,7 @@ fn long_requests_that_wait_keep_none_from_running() {
 }
 
 #[test]
-fn builds_with_other_types_understand_each_other() {
+fn builds_with_compatible_types_interoperate() {
     let simulation = Simulation::new(1).service("server", |network| async move {
         let look = LookNew::handler(&network).serve(|new, _| async move {
             match new.id {
@@ -237,7 +237,7 @@ fn simulation(seed: u64, runs: &Runs) -> Simulation {
 }
 
 #[test]
-fn what_is_not_idempotent_never_runs_twice_for_one_call() {
+fn non_idempotent_call_runs_at_most_once() {
     check(20, |seed| {
         let runs = Runs::default();
         let seen = runs.clone();
@@ -279,7 +279,7 @@ fn what_is_not_idempotent_never_runs_twice_for_one_call() {
 }
 
 #[test]
-fn no_job_is_lost_while_a_worker_lives() {
+fn no_job_is_lost_while_a_worker_is_alive() {
     const JOBS: u64 = 500;
     check(20, |seed| {
         let runs = Runs::default();
@@ -310,7 +310,7 @@ fn no_job_is_lost_while_a_worker_lives() {
 }
 
 #[test]
-fn a_call_with_a_key_is_repeated_whatever_another_handler_has_refused() {
+fn keyed_call_is_retried_after_refusal_by_another_handler() {
     check(8, |seed| {
         let runs = Runs::default();
         let (counted, seen, cut) = (runs.clone(), runs.clone(), runs);

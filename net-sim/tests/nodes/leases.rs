@@ -109,7 +109,7 @@ fn one_node_at_a_time_holds_a_key_while_nodes_crash() {
 }
 
 #[test]
-fn one_node_at_a_time_holds_a_key_while_nodes_are_cut_off() {
+fn one_node_at_a_time_holds_a_key_under_partitions() {
     check(8, |seed| {
         let partitions = Some(NOW_AND_THEN);
         workers(

@@ -11,7 +11,7 @@ use smalti_sim::{AppResult, Simulation, timeout};
 const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
-fn a_single_node_talks_to_itself_unless_it_excludes_itself() {
+fn single_node_delivers_locally_unless_excluded() {
     let simulation = Simulation::new(0).host("alone", async |network| {
         let mut remote_only = network
             .streams()

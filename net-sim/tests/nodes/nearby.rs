@@ -46,7 +46,7 @@ where
 }
 
 #[test]
-fn a_bootstrap_peer_that_is_known_by_its_id_alone_is_found() {
+fn bootstrap_peer_is_found_by_id_alone() {
     const READS: [&str; 2] = ["first", "second"];
     let simulation = Simulation::new(6).without_bootstrap();
     let first = simulation.peer_id(READS[0]);
@@ -76,7 +76,7 @@ fn a_bootstrap_peer_that_is_known_by_its_id_alone_is_found() {
 }
 
 #[test]
-fn nodes_that_start_together_keep_what_each_has_written() {
+fn nodes_that_start_together_lose_no_writes() {
     check(20, |seed| {
         let count = 2 + seed as usize % 4;
         let spread = Duration::from_secs(seed % 5);
@@ -102,7 +102,7 @@ fn nodes_that_start_together_keep_what_each_has_written() {
 }
 
 #[test]
-fn the_others_decide_once_the_first_has_left() {
+fn remaining_nodes_create_groups_after_first_node_leaves() {
     let starts = [0, 3, 4].map(Duration::from_secs);
     let simulation = hosts(1, &starts, move |network, name| async move {
         let said = Map::<String, u32>::builder(&network, SAID)

@@ -42,7 +42,7 @@ fn durable_nodes(seed: u64, known: &Known) -> Simulation {
 }
 
 #[test]
-fn durable_nodes_whose_bootstrap_peer_is_gone_find_each_other_after_a_restart() {
+fn durable_nodes_rediscover_each_other_without_bootstrap_peer() {
     for seed in 1..=5 {
         let known = Known::default();
         let seen = known.clone();
@@ -72,7 +72,7 @@ fn durable_nodes_whose_bootstrap_peer_is_gone_find_each_other_after_a_restart() 
 }
 
 #[test]
-fn a_bootstrap_peer_that_comes_back_without_memory_is_found_by_those_who_knew_it() {
+fn restarted_stateless_bootstrap_peer_is_rediscovered() {
     for (seed, away) in [(1, 1), (2, 20), (3, 400)] {
         let known = Known::default();
         let seen = known.clone();
@@ -112,7 +112,7 @@ fn named_peer(place: u8) -> NetworkBuilder {
 }
 
 #[test]
-fn a_bootstrap_peer_that_comes_back_elsewhere_behind_its_host_name_is_found() {
+fn bootstrap_peer_is_found_after_its_dns_name_moves() {
     // Detecting that the peer has failed requires ten seconds.
     for (seed, away) in [(1, 10), (2, 13), (3, 40), (4, 400)] {
         let known = Known::default();

@@ -48,7 +48,7 @@ fn caller(network: &Network) -> CallerBuilder<u64, String, String> {
 }
 
 #[test]
-fn a_call_does_not_queue_beside_an_idle_handler() {
+fn call_does_not_queue_while_another_handler_is_idle() {
     async fn call(network: Network, at: u32) -> AppResult {
         sleep(at * SECOND).await;
         caller(&network)

@@ -206,7 +206,7 @@ async fn write(send: &mut Box<dyn SendStream>, bytes: Bytes) -> Result<(), Strea
 
 /// A dead neighbour acknowledges nothing, so waiting for it would be pointless.
 #[test]
-fn a_node_leaves_at_once_although_its_neighbour_has_died() {
+fn shutdown_does_not_wait_for_dead_neighbour() {
     let has_left = Rc::new(Cell::new(false));
     let has_to_leave = Rc::new(Cell::new(false));
     let (leaves, left) = (has_to_leave.clone(), has_left.clone());
@@ -240,7 +240,7 @@ fn a_node_leaves_at_once_although_its_neighbour_has_died() {
 }
 
 #[test]
-fn a_neighbour_that_stops_reading_is_one_no_longer_and_its_link_ends() {
+fn neighbour_that_stops_reading_is_disconnected() {
     against_node(NEVER, |peer| async move {
         let (connection, mut link) = peer.become_neighbour().await?;
         let peers = vec![peer.node.id];
@@ -309,7 +309,7 @@ fn a_session_that_the_node_has_closed_ends_though_the_peer_does_not_read() {
 }
 
 #[test]
-fn a_departure_arrives_though_the_neighbour_reads_late_and_speaks_on() {
+fn leave_message_reaches_neighbour_that_reads_late_and_keeps_sending() {
     let leaves_after = Duration::from_secs(5);
     against_node(leaves_after, move |peer| async move {
         let begun = Instant::now();

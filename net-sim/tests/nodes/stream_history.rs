@@ -92,7 +92,7 @@ async fn take_all<F: Future<Output = ()>>(
 }
 
 #[test]
-fn whoever_comes_late_falls_behind_or_loses_its_link_gets_all_that_is_kept() {
+fn late_slow_and_reconnecting_consumers_receive_whole_history() {
     check(10, |seed| {
         let late = |network: Network| async move {
             network.clock().sleep(MS(7_000)).await;
@@ -282,7 +282,7 @@ impl Follower {
 }
 
 #[test]
-fn what_was_on_disk_when_a_producer_crashed_is_sent_to_all() {
+fn synced_messages_reach_all_consumers_after_producer_crash() {
     check(10, |seed| {
         let promised = Shared::default();
         let [ours, first, second, third, fourth] = std::array::from_fn(|_| promised.clone());
@@ -373,7 +373,7 @@ impl Fold<Order> for Book {
 }
 
 #[test]
-fn a_view_has_the_state_of_a_producer_whatever_happens_on_the_way() {
+fn view_converges_to_producer_state_under_faults() {
     check(10, |seed| {
         let simulation = Simulation::new(seed);
         let producer = simulation.peer_id("producer");

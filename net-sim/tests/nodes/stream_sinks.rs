@@ -59,7 +59,7 @@ fn a_sink_waits_when_its_last_consumer_has_died() {
 }
 
 #[test]
-fn a_sink_that_sends_to_nobody_lets_other_tasks_run() {
+fn sink_without_consumers_yields_to_other_tasks() {
     Simulation::new(1)
         .host("producer", |network| async move {
             let mut producer = network
@@ -84,7 +84,7 @@ fn a_sink_that_sends_to_nobody_lets_other_tasks_run() {
 }
 
 #[test]
-fn closing_the_last_handle_ends_the_producer_and_does_not_wait_for_ever() {
+fn closing_last_handle_stops_producer_in_bounded_time() {
     let closed = Arc::new(AtomicBool::new(false));
     let (noted, seen) = (closed.clone(), Arc::new(AtomicBool::new(false)));
     let told = seen.clone();

@@ -41,7 +41,7 @@ async fn produce(network: Network, better_after: Option<Duration>) -> AppResult 
 }
 
 #[test]
-fn nothing_is_lost_when_a_consumer_goes_over_to_a_better_producer() {
+fn switching_to_preferred_producer_loses_no_messages() {
     let simulation = Simulation::new(1).duration(Duration::from_secs(60));
     let (first, second) = (simulation.peer_id("p1"), simulation.peer_id("p2"));
     simulation

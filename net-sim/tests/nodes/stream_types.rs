@@ -134,7 +134,7 @@ fn a_stream_is_served_across_versions_of_its_type() {
 }
 
 #[test]
-fn a_producer_does_not_wait_for_who_cannot_read_it_and_says_why() {
+fn send_fails_with_reason_if_all_consumers_are_incompatible() {
     let says = "`Order.id`: String there, u64 here";
     Simulation::new(1)
         .service("foreign", |network| async move {
@@ -170,7 +170,7 @@ fn a_producer_does_not_wait_for_who_cannot_read_it_and_says_why() {
 }
 
 #[test]
-fn a_producer_goes_on_once_somebody_can_read_it() {
+fn producer_resumes_once_a_compatible_consumer_subscribes() {
     Simulation::new(1)
         .host("foreign", |network| async move {
             let consumer = network.streams().consume::<foreign::Order>();
@@ -200,7 +200,7 @@ fn a_producer_goes_on_once_somebody_can_read_it() {
 }
 
 #[test]
-fn a_history_is_read_whatever_the_types_that_have_written_it() {
+fn history_written_by_several_type_versions_is_readable() {
     const EACH: u64 = 5;
     let old = |id| old::Order {
         id,

@@ -41,7 +41,7 @@ impl Datum for Number {
 }
 
 #[test]
-fn a_message_that_cannot_be_decoded_is_passed_over_and_announced() {
+fn undecodable_message_is_skipped_and_reported() {
     Simulation::new(1)
         .service("producer", |network| async move {
             let mut producer = network

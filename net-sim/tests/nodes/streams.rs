@@ -111,7 +111,7 @@ fn simulation(seed: u64) -> Simulation {
 }
 
 #[test]
-fn without_faults_all_is_delivered_and_runs_repeat() {
+fn all_messages_are_delivered_deterministically_without_faults() {
     simulation(1).run_twice().expect("all is delivered");
 }
 
@@ -124,7 +124,7 @@ fn seeds() -> std::ops::Range<u64> {
 }
 
 #[test]
-fn under_faults_order_is_kept_and_every_gap_is_announced() {
+fn order_is_preserved_and_gaps_are_reported_under_faults() {
     for seed in seeds() {
         let mut plan = FaultPlan::for_seed(seed);
         plan.crashes = None;
@@ -139,7 +139,7 @@ fn under_faults_order_is_kept_and_every_gap_is_announced() {
 }
 
 #[test]
-fn who_takes_slowly_is_not_dropped_for_it() {
+fn consumer_on_slow_link_is_not_disconnected() {
     // Limit the bandwidth, so that one batch from the producer takes seconds to transmit.
     let mut plan = FaultPlan::default();
     plan.links.bandwidth = Some(100_000);

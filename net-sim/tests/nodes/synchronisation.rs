@@ -5,7 +5,7 @@ use smalti_core::discovery::{Error, PeerAddr, RequestError, SyncFailure};
 use smalti_sim::Simulation;
 
 #[test]
-fn a_synchronisation_with_a_peer_that_is_not_there_fails_and_says_why() {
+fn sync_with_unreachable_peer_reports_address() {
     let nobody = PeerId::from_bytes([7; 32]);
     Simulation::new(1)
         .host("node", move |network| async move {

@@ -364,7 +364,7 @@ fn run(party: Party, operations: &[&'static str]) -> (Vec<bool>, BTreeMap<String
 }
 
 #[test]
-fn every_party_can_do_exactly_what_the_threat_model_says() {
+fn permissions_of_each_party_match_threat_model() {
     let lines = DOCUMENT
         .lines()
         .skip_while(|it| !it.starts_with("| Operation |"));

@@ -61,7 +61,7 @@ async fn produce(network: Network) -> AppResult {
 }
 
 #[test]
-fn a_stream_is_for_those_whose_ticket_is_their_own() {
+fn stream_accepts_only_tickets_issued_to_their_holder() {
     check(10, |seed| {
         let simulation = Simulation::new(seed).service("producer", produce);
         let guest = simulation.peer_id("guest");
@@ -95,7 +95,7 @@ fn a_stream_is_for_those_whose_ticket_is_their_own() {
 }
 
 #[test]
-fn a_ticket_that_is_renewed_disconnects_nobody_and_one_that_expires_does() {
+fn renewal_keeps_subscription_and_expiry_ends_it() {
     check(10, |seed| {
         // The end of the subscription follows 50 unread messages, which must fit into the queue.
         Simulation::new(seed)
@@ -135,7 +135,7 @@ fn a_ticket_that_is_renewed_disconnects_nobody_and_one_that_expires_does() {
 /// A misconfigured member that requires no tickets is connected to both sides. The information that
 /// it forwards about a node without a ticket must not admit that node.
 #[test]
-fn a_member_without_a_ticket_is_not_brought_in_by_another() {
+fn node_without_ticket_is_not_admitted_through_lax_member() {
     check(10, |seed| {
         let strict = |network: Network| async move {
             let local = network.local().id();
@@ -185,7 +185,7 @@ async fn open(network: &Network) -> Result<Said, smalti_core::collections::OpenE
 /// The members' clocks are skewed, so only some of them see the tickets of the others expire before
 /// renewal.
 #[test]
-fn a_collection_is_kept_by_those_that_have_tickets() {
+fn collection_admits_only_ticket_holders_under_clock_skew() {
     check(10, |seed| {
         let mut simulation = Simulation::new(seed).script(|control| async move {
             control.jump("b", 8_000_000);

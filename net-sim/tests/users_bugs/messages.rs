@@ -52,7 +52,7 @@ async fn books(network: Network) -> AppResult {
 }
 
 #[test]
-fn a_payment_that_is_sent_again() {
+fn retry_without_deduplication() {
     finds("it was paid twice", |seed| {
         Simulation::new(seed)
             .host("payer", pays)
@@ -106,7 +106,7 @@ async fn closes(network: Network) -> AppResult {
 }
 
 #[test]
-fn a_message_that_is_taken_for_delivered() {
+fn sent_message_assumed_delivered() {
     finds("while waiting for: bank", |seed| {
         Simulation::new(seed)
             .host("payer", tells)
@@ -144,7 +144,7 @@ async fn delivers(network: Network) -> AppResult {
 }
 
 #[test]
-fn a_copy_that_is_older_than_the_news() {
+fn stale_replica_read_after_notification() {
     finds("what was sold is unknown", |seed| {
         Simulation::new(seed)
             .host("shop", sells)

@@ -154,7 +154,7 @@ async fn works(network: Network, name: &'static str) -> AppResult {
 }
 
 #[test]
-fn a_job_that_two_take() {
+fn job_claimed_by_two_workers() {
     finds("two do the same job", |seed| three(seed, works));
 }
 
@@ -245,7 +245,7 @@ async fn locks(network: Network, name: &'static str) -> AppResult {
 }
 
 #[test]
-fn a_lock_that_outlives_its_holder() {
+fn lock_is_never_released_after_holder_crash() {
     finds("while waiting for", |seed| {
         three(seed, locks).faults(crashes(2))
     });

@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_must_be_told_of_exactly() {
+    fn reported_loss_must_match_gap_exactly() {
         for (told, passes) in [(2, false), (3, true), (4, false)] {
             let mut gaps = begun();
             gaps.told(told);
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_surplus_hides_no_later_loss() {
+    fn excess_report_does_not_hide_later_loss() {
         let mut gaps = begun();
         gaps.told(5);
         assert_eq!(gaps.take('a', 4, 0), Ok(Shown::Missing(2)));
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_new_life_sent_before_may_be_told_or_not_but_not_more() {
+    fn losses_across_restart_may_be_underreported_but_not_overreported() {
         for (told, passes) in [(0, true), (4, true), (6, true), (7, false)] {
             let mut gaps = begun();
             gaps.told(told);
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_told_just_before_a_new_life_may_belong_to_either_side_of_its_beginning() {
+    fn loss_reported_just_before_restart_may_belong_to_either_boot() {
         let mut gaps = begun();
         gaps.told(3);
         gaps.take('b', 0, 9).unwrap();

@@ -267,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_that_nothing_can_have_made_are_noticed() {
+    fn impossible_changes_are_detected() {
         let mut map = BTreeMap::from([(1, 5)]);
         assert!(Numbers::follow(&mut map, MapChange::Removed(2)).is_err());
         let mut set = BTreeSet::from([1]);
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn of_what_goes_it_is_told_at_which_end_it_was() {
+    fn removal_reports_whether_item_was_first_or_last() {
         let went = |item, is_first, is_last| Moved::Went {
             item,
             is_first,
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn of_what_goes_at_once_it_is_told_what_it_was() {
+    fn bulk_changes_report_the_affected_items() {
         let mut list = vec![7, 8, 9];
         let swapped = List::follow(&mut list, VecChange::Swapped(2, 0));
         assert_eq!(

@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_rise_but_within_one_write() {
+    fn versions_increase_except_within_one_write() {
         let mut follower = new(None);
         for (index, item) in [(4, 1), (4, 2), (6, 3)] {
             follower.take(insert(version(1, index), item)).unwrap();
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn another_generation_is_told_of() {
+    fn generation_switch_must_be_reported() {
         let mut follower = new(None);
         follower.take(insert(version(1, 4), 1)).unwrap();
         follower.take(insert(version(2, 5), 2)).unwrap_err();
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_missed_that_was_told() {
+    fn lag_must_advance_the_version() {
         let mut follower = new(None);
         follower.take(insert(version(1, 4), 1)).unwrap();
         let contents = BTreeSet::from([1]);
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn contents_that_the_changes_do_not_lead_to_are_noticed() {
+    fn contents_that_differ_from_the_changes_are_detected() {
         let mut follower = new(None);
         follower.take(insert(version(1, 4), 1)).unwrap();
         follower.is_level(&BTreeSet::new()).unwrap_err();

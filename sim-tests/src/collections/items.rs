@@ -550,7 +550,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_put_is_there_or_was_taken() {
+    fn inserted_items_must_be_present_or_removed() {
         let mut items = three();
         items.fit(version(1, 9), &[1, 2, 3]).unwrap();
         items.fit(version(1, 2), &[1, 2]).unwrap();
@@ -568,7 +568,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_there_twice_or_by_nobody_or_against_what_was_said() {
+    fn duplicate_invented_and_rejected_items_are_detected() {
         let mut items = three();
         items.fit(version(1, 9), &[1, 2, 3, 3]).unwrap_err();
         items.fit(version(1, 9), &[1, 2, 3, 4]).unwrap_err();
@@ -582,7 +582,7 @@ mod tests {
     }
 
     #[test]
-    fn items_of_a_handle_are_in_its_order() {
+    fn items_appended_by_one_client_must_be_in_order() {
         let mut items = three();
         items.fit(version(1, 9), &[2, 1, 3]).unwrap_err();
         items.putting(4, ClientId(1), false);
@@ -592,7 +592,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_taken_twice_or_before_it_was_put() {
+    fn items_must_not_be_removed_twice_or_before_insertion() {
         for bad in [[(4, 2), (5, 2)], [(1, 2), (5, 3)], [(4, 2), (5, 7)]] {
             let mut items = three();
             for (at, item) in bad {
@@ -606,7 +606,7 @@ mod tests {
     }
 
     #[test]
-    fn who_follows_sees_each_item_come_and_go_once() {
+    fn feed_reports_each_insertion_and_removal_once() {
         let mut items = three();
         for _ in 0..2 {
             items.moved(version(1, 2), &Moved::Came(2)).unwrap();
@@ -624,7 +624,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_seen_is_what_was_acknowledged() {
+    fn feed_must_match_acknowledged_writes() {
         let mut items = three();
         items.moved(version(1, 3), &Moved::Came(2)).unwrap();
         items.fit(version(1, 9), &[1, 2, 3]).unwrap_err();
@@ -657,7 +657,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_swept_is_as_much_as_was_said() {
+    fn bulk_removal_count_must_match_removed_items() {
         let [both, one] = sweeps();
         for (told, moved, left, is_right) in [
             (2, Some(&both), vec![1], true),
@@ -677,7 +677,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_swept_by_nobody() {
+    fn unrequested_bulk_removals_are_detected() {
         let [both, one] = sweeps();
         let mut items = three();
         items.moved(version(1, 4), &both).unwrap();
@@ -698,7 +698,7 @@ mod tests {
     }
 
     #[test]
-    fn exchanges_that_are_seen_were_asked_for() {
+    fn reported_swaps_must_have_been_requested() {
         let mut items = three();
         let seen = Moved::Swapped([0, 2]);
         items.moved(version(1, 4), &seen).unwrap();

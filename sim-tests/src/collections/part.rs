@@ -149,7 +149,7 @@ mod tests {
     use crate::collections::record::version;
 
     #[test]
-    fn hosts_are_settled_when_all_got_through_and_show_the_same() {
+    fn hosts_converge_when_all_complete_and_report_identical_contents() {
         let mut record = Record::<Members>::default();
         let contents = BTreeSet::from([1]);
         record.acknowledge(version(1, 5));

@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_lacks_something_acknowledged_is_not_fresh() {
+    fn version_behind_an_acknowledged_write_is_stale() {
         let acknowledged = [version(1, 5), version(2, 9)].map(|it| (it.generation, it.index));
         let acknowledged = Acknowledged::from(acknowledged);
         is_fresh(version(1, 5), &acknowledged).unwrap();

@@ -310,7 +310,7 @@ mod tests {
     };
 
     #[test]
-    fn histories_that_one_place_can_have_pass() {
+    fn linearizable_histories_pass() {
         let none = Some(Seen::held(None));
         let good = slots(&[
             (Act::Write(Some(1)), none),
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_generation_that_was_recovered_begins_with_what_another_has_written() {
+    fn only_a_recovered_generation_inherits_writes() {
         let mut slots = slots(&[(Act::Write(Some(1)), Some(Seen::held(None)))]);
         let place = slots.called(ClientId(1), (0, Act::Read), SimTime::from_nanos(10));
         slots.returned(
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn histories_that_no_place_can_have_are_noticed() {
+    fn non_linearizable_histories_are_detected() {
         let none = Some(Seen::held(None));
         let lost_write = [(Act::Write(Some(1)), none), (Act::Read, none)];
         let exchanged_twice = [
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_failed_must_not_have_been_done() {
+    fn failed_write_must_not_take_effect() {
         let mut bad = slots(&[
             (Act::Write(Some(1)), None),
             (Act::Read, Some(Seen::held(Some(1)))),
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn generations_are_judged_one_by_one() {
+    fn generations_are_checked_separately() {
         let write = Act::Exchange(None, Some(1));
         let mut two = slots(&[(write, Some(Seen::held(None)))]);
         let place = two.called(
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn two_winners_of_a_decision_are_noticed_and_so_are_two_values() {
+    fn two_winners_or_two_values_of_a_write_once_slot_are_detected() {
         let write = |value| Act::Exchange(None, Some(value));
         let won = Some(Seen::held(None));
         slots(&[(write(1), won), (write(2), Some(LOST))])

@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn different_contents_at_one_version_are_noticed() {
+    fn different_contents_at_one_version_are_detected() {
         let version = |generation, index| Version {
             generation: Generation(Digest::from_bytes([generation; 32])),
             index: Index(index),

@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_host_knew_goes_on_or_is_given_to_it() {
+    fn applied_commands_are_inherited_or_returned_to_the_host() {
         let acknowledged = acknowledged(&[(1, at(1, 3)), (2, at(1, 4)), (3, at(1, 5))]);
         // The host had applied index 4, and the new generation does not contain command 2.
         let cases: [(Option<&Applied>, bool); 3] = [
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn two_states_of_one_generation_are_one_history() {
+    fn states_of_one_generation_must_share_a_history() {
         let mut known = Generations::default();
         known.see(at(1, 5), &contents(&[(3, 1), (5, 2)])).unwrap();
         known.see(at(1, 4), &contents(&[(3, 1)])).unwrap();
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_generation_has_begun_with_what_those_show_that_share_it() {
+    fn inherited_commands_are_derived_from_generations_that_share_them() {
         let none = BTreeMap::new();
         let ids = |known: &Generations, generation: u8, acknowledged: &BTreeMap<u64, Version>| {
             let inherited = known.inherited(&at(generation, 0).generation, acknowledged);
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_gone_on_from_without_proof_is_of_a_fork() {
+    fn entries_recovered_without_proof_belong_to_a_fork() {
         let mut known = Generations::default();
         let fork = Parting {
             is_proved: false,
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn a_generation_goes_on_from_one_place() {
+    fn generation_has_one_recovery_index_per_parent() {
         let mut known = Generations::default();
         known.part(parting(at(1, 4), 2, Some(4), None)).unwrap();
         assert!(known.part(parting(at(1, 3), 2, Some(3), None)).is_err());

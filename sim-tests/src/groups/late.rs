@@ -362,12 +362,12 @@ mod tests {
     }
 
     #[test]
-    fn a_late_node_with_a_slow_disk_becomes_level_by_entries_and_no_commit_waits_for_it() {
+    fn slow_late_node_catches_up_from_log_without_delaying_commits() {
         becomes_level(1_000);
     }
 
     #[test]
-    fn a_late_node_with_a_slow_disk_becomes_level_by_a_snapshot_and_no_commit_waits_for_it() {
+    fn slow_late_node_catches_up_from_snapshot_without_delaying_commits() {
         becomes_level(1_001);
     }
 }

@@ -385,14 +385,14 @@ mod tests {
     }
 
     #[test]
-    fn acknowledged_commands_are_there_once() {
+    fn acknowledged_commands_must_be_applied_exactly_once() {
         assert!(judge(&[(3, 1), (4, 2)]).is_ok());
         assert!(judge(&[(3, 1)]).is_err());
         assert!(judge(&[(3, 1), (4, 2), (5, 1)]).is_err());
     }
 
     #[test]
-    fn refused_commands_are_not_there() {
+    fn rejected_commands_must_not_be_applied() {
         for (applied, is_right) in [(&[][..], true), (&[(3, 1)][..], false)] {
             let mut record = Record::default();
             let (operation, command) = record.begin(ClientId(1), 0, Change::Add(1));
@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn a_generation_is_judged_from_what_it_has_begun_with() {
+    fn generation_is_checked_from_its_inherited_state() {
         for (before, is_right) in [(5, true), (0, false)] {
             let mut record = Record::default();
             put(&mut record, 5, 0, at(1, 3));
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_agree_when_they_show_the_same() {
+    fn hosts_converge_when_they_report_identical_states() {
         let mut record = Record::default();
         assert!(record.differs(1).is_some());
         show(&mut record, at(1, 8), &[(3, 1)]);

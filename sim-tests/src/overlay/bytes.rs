@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lengths_are_those_of_the_encoding_and_digests_tell_messages_apart() {
+    fn lengths_match_encoding_and_digests_are_distinct() {
         let messages: [(u8, Vec<u64>, &str); 5] = [
             (0, vec![], ""),
             (0, vec![0], ""),

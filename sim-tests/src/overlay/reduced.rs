@@ -68,7 +68,7 @@ mod tests {
     use crate::Scenario;
 
     #[test]
-    fn what_a_run_has_recorded_gives_the_same_run_and_less_gives_another() {
+    fn recorded_run_replays_identically_and_reduced_run_differs() {
         for scenario in [&Churn as &dyn Scenario, &Steady] {
             let mut options = Options {
                 nodes: Some(4),

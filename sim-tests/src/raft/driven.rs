@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn outputs_are_taken_once_inputs_were_collected_for_so_long() {
+    fn outputs_are_polled_after_batch_window() {
         let collects = Duration::from_millis(3);
         let mut driven = driven(collects);
         let others = [1, 2].map(|node| peer(NodeIndex(node)));
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_heard_is_that_since_outputs_were_last_taken() {
+    fn recorded_inputs_reset_when_outputs_are_polled() {
         let mut driven = driven(Duration::ZERO);
         driven.handle(Instant::ZERO, Input::Bonded(peer(NodeIndex(1))));
         while driven.poll_output().is_some() {}

@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_explains_what_is_as_it_should_be() {
+    fn log_order_explains_linearizable_history() {
         let accesses = [
             access(3, Some(5), 0, 10, 20),
             access(4, Some(6), 5, 10, 19),
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_of_one_entry_are_in_the_order_of_their_numbers() {
+    fn commands_of_one_entry_are_ordered_by_number() {
         let numbered = |number, put, before| Access {
             number,
             ..access(3, Some(put), before, 10, 20)
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_read_is_found() {
+    fn detects_stale_read() {
         let accesses = [access(3, Some(5), 0, 10, 20), access(2, None, 0, 21, 30)];
         let cause = follows_the_log(&accesses, &BTreeMap::new()).unwrap_err();
         assert!(cause.contains("had ended"), "{cause}");
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_output_is_found() {
+    fn detects_wrong_output() {
         let mut accesses = [access(3, Some(5), 0, 10, 20), access(4, Some(6), 5, 10, 30)];
         accesses[1].returned = Some((0, SimTime::from_nanos(30)));
         assert!(follows_the_log(&accesses, &BTreeMap::new()).is_err());
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_is_ordered_before_one_that_had_ended_is_found() {
+    fn detects_write_ordered_before_completed_write() {
         let accesses = [access(4, Some(5), 6, 10, 20), access(3, Some(6), 0, 21, 30)];
         assert!(follows_the_log(&accesses, &BTreeMap::new()).is_err());
     }

@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn one_lies_between_any_two() {
+    fn any_two_nodes_are_connected_through_at_most_one_other() {
         for nodes in 3..=9 {
             let order: Vec<NodeIndex> = (0..nodes).map(NodeIndex).collect();
             assert_eq!(between(nodes, &bridge(&order)), 1, "{nodes}");

@@ -158,7 +158,7 @@ fn killed_nodes_of_an_in_memory_group_return_with_new_keys() {
 }
 
 #[test]
-fn a_durable_group_without_disks_names_the_command_that_creates_it() {
+fn durable_group_without_disks_reports_the_command_that_creates_it() {
     let measured = run(0, &defaults(Layout::Single, durable()), async |cluster| {
         cluster.perform(&FirstStart).await?;
         cluster.shop.lose_disks(hosts(0..3), seconds(5)).await;

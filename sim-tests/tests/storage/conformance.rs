@@ -27,7 +27,7 @@ fn apply(store: &mut dyn Storage, change: &Change) -> Result<(), StorageError> {
 }
 
 #[test]
-fn nothing_is_there_of_a_group_that_nothing_was_written_for() {
+fn unwritten_group_loads_as_none() {
     on_each(|store| {
         let group = GroupId::from("a");
         assert_eq!(store.load(&group), Ok(None));
@@ -39,7 +39,7 @@ fn nothing_is_there_of_a_group_that_nothing_was_written_for() {
 }
 
 #[test]
-fn what_is_loaded_is_what_was_written_synced_or_not() {
+fn load_returns_synced_and_unsynced_writes() {
     on_each(|store| {
         for seed in 0..4 {
             let mut rng = ChaCha8Rng::seed_from_u64(seed);
@@ -68,7 +68,7 @@ fn what_is_loaded_is_what_was_written_synced_or_not() {
 }
 
 #[test]
-fn what_contradicts_is_refused() {
+fn inconsistent_write_is_rejected() {
     on_each(|store| {
         let no_hard_state = Write {
             drop_log: true,
@@ -81,7 +81,7 @@ fn what_contradicts_is_refused() {
 }
 
 #[test]
-fn a_durable_store_that_has_refused_something_is_closed() {
+fn durable_store_closes_after_a_rejected_write() {
     let disk = SimDisk::new(&Streams::new(1));
     let mut store = open(&disk).unwrap();
     let no_hard_state = Write {
@@ -93,7 +93,7 @@ fn a_durable_store_that_has_refused_something_is_closed() {
 }
 
 #[test]
-fn a_durable_store_that_was_closed_is_found_as_it_was() {
+fn durable_store_retains_its_contents_when_reopened() {
     let disk = SimDisk::new(&Streams::new(1));
     let mut script = Script::new(ChaCha8Rng::seed_from_u64(1));
     let mut model = Model::default();
@@ -116,7 +116,7 @@ fn a_durable_store_that_was_closed_is_found_as_it_was() {
 }
 
 #[test]
-fn a_commit_costs_one_sync_and_mostly_two_writes() {
+fn commit_costs_one_sync_and_usually_two_writes() {
     let disk = SimDisk::new(&Streams::new(1));
     let mut store = open(&disk).unwrap();
     let mut checkpoints = 0;

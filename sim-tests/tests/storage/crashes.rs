@@ -158,14 +158,14 @@ fn live_and_die(seed: u64) -> u32 {
 }
 
 #[test]
-fn what_was_synced_survives_crashes_between_any_two_operations() {
+fn synced_writes_survive_a_crash_between_any_two_operations() {
     let checkpoints: u32 = (0..120).map(live_and_die).sum();
     assert!(checkpoints > 100, "{checkpoints}");
 }
 
 /// Cuts the power after each possible number of disk operations during the creation of a store.
 #[test]
-fn a_store_that_was_not_made_to_the_end_is_made_anew() {
+fn incompletely_created_store_is_recreated() {
     let operations = {
         let disk = SimDisk::new(&Streams::new(1));
         open(&disk).unwrap().close().unwrap();

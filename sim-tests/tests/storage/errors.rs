@@ -67,14 +67,14 @@ fn most_fail_for_the_disk(failures: impl Iterator<Item = StorageError>) {
 }
 
 #[test]
-fn a_store_whose_sync_failed_is_closed_and_loses_nothing_of_before() {
+fn sync_failure_closes_the_store_without_losing_durable_writes() {
     let faults = DiskFaults::default().with_sync_error_ppm(200_000);
     let failures = (0..60).filter_map(|seed| fail(seed, &faults));
     most_fail_for_the_disk(failures);
 }
 
 #[test]
-fn a_store_whose_disk_fails_now_and_then_is_closed_and_loses_nothing_of_before() {
+fn intermittent_disk_errors_close_the_store_without_losing_durable_writes() {
     let faults = DiskFaults::default()
         .with_read_error_ppm(20_000)
         .with_write_error_ppm(20_000)
@@ -84,7 +84,7 @@ fn a_store_whose_disk_fails_now_and_then_is_closed_and_loses_nothing_of_before()
 }
 
 #[test]
-fn a_full_disk_is_called_full_and_loses_nothing_of_before() {
+fn full_disk_is_reported_without_losing_durable_writes() {
     let mut run = Run::new(1);
     let mut store = run.recover().expect("the store is created");
     run.work(&mut store, 20).expect("there is room");

@@ -52,7 +52,7 @@ fn read(disk: &SimDisk) -> Result<Contents, StorageError> {
 }
 
 #[test]
-fn a_store_belongs_to_the_key_that_it_was_made_with() {
+fn store_is_bound_to_the_key_it_was_created_with() {
     let disk = SimDisk::new(&smalti_sim::rng::Streams::new(1));
     let open = |given: Option<&SecretKey>| {
         let mount = Arc::clone(&disk.mount());
@@ -73,7 +73,7 @@ fn a_store_belongs_to_the_key_that_it_was_made_with() {
 }
 
 #[test]
-fn what_is_no_store_is_left_alone() {
+fn foreign_file_is_not_modified() {
     let no_stores: [(&str, &[u8]); 3] = [
         ("a text", b"groceries: bread, milk"),
         ("nothing", b""),

@@ -52,7 +52,7 @@ fn is_found_out(run: &Run, allowed: &[Contents]) -> bool {
 }
 
 #[test]
-fn rotten_bits_are_found_out_or_change_nothing() {
+fn bit_flips_are_detected_or_harmless() {
     let mut found_out = 0;
     for seed in 0..150 {
         let end = [End::Closed, End::Killed, End::Crashed][seed as usize % 3];
@@ -73,7 +73,7 @@ fn rotten_bits_are_found_out_or_change_nothing() {
 /// Corrupts each byte that determines where recovery starts: the store's header and commit markers,
 /// the first journal record, and redb's header.
 #[test]
-fn each_byte_of_the_headers_may_rot() {
+fn header_corruption_is_detected_or_harmless() {
     for end in [End::Closed, End::Killed] {
         let (run, _) = filled(4, end);
         let sound = run.disk.contents(FILE).expect("the file exists");
@@ -96,7 +96,7 @@ fn each_byte_of_the_headers_may_rot() {
 
 /// Corrupts data that is only in the journal, because the store was not closed.
 #[test]
-fn a_rotten_record_of_the_journal_is_found_out() {
+fn corrupt_journal_record_is_detected() {
     let mut run = Run::new(7);
     let mut store = run.recover().expect("the disk is healthy");
     for _ in 0..4 {
@@ -119,7 +119,7 @@ fn a_rotten_record_of_the_journal_is_found_out() {
 }
 
 #[test]
-fn a_store_that_was_cut_off_or_overwritten_is_found_out() {
+fn truncated_or_overwritten_store_is_detected() {
     let (mut run, _) = filled(5, End::Closed);
     let sound = run.disk.contents(FILE).expect("the file exists");
     let cuts = [
@@ -149,7 +149,7 @@ fn a_store_that_was_cut_off_or_overwritten_is_found_out() {
 }
 
 #[test]
-fn an_older_copy_of_a_part_is_found_out() {
+fn stale_page_is_detected() {
     let (mut run, _) = filled(6, End::Closed);
     let old = run.disk.contents(FILE).expect("the file exists");
     let mut store = run.recover().expect("the store is intact");

@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_key_verify_nothing() {
+    fn invalid_public_key_verifies_no_signature() {
         let signature = SecretKey::from("a").sign(b"hello");
         assert_eq!(
             PeerId::from_bytes([2; 32]).verify(b"hello", &signature),
@@ -242,12 +242,12 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_key_does_not_show_itself() {
+    fn secret_key_is_redacted_in_debug_output() {
         assert_eq!(format!("{:?}", SecretKey::from("a")), "SecretKey(..)");
     }
 
     #[test]
-    fn the_text_of_a_key_is_the_key() {
+    fn hexadecimal_string_is_decoded_as_the_key() {
         let key = SecretKey::from("seed");
         assert_eq!(
             SecretKey::from(hex::encode(key.as_bytes()).as_str()).peer_id(),

@@ -431,7 +431,7 @@ mod tests {
     const HEX: &str = "00000000000000000000000000000000000000000000000000000000000000ff";
 
     #[test]
-    fn ids_are_in_the_order_of_their_bytes() {
+    fn ids_are_ordered_bytewise() {
         let with =
             |place: usize, byte| std::array::from_fn(|at| if at == place { byte } else { 1 });
         let ids: Vec<[u8; 32]> = (0..32)
@@ -455,7 +455,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_knows_the_name_that_it_was_made_of() {
+    fn id_retains_its_name() {
         const ORDERS: StreamId = unique_id!("orders");
         assert_eq!(ORDERS.name(), Some("orders"));
         assert_eq!(StreamId::from("prices").label(), "prices");
@@ -489,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn an_argument_that_takes_any_id_infers_the_kind() {
+    fn into_argument_infers_the_kind() {
         fn takes(id: impl Into<StreamId>) -> StreamId {
             id.into()
         }
@@ -497,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn serialized_as_hex_for_people_and_as_raw_bytes_on_the_wire() {
+    fn serializes_as_hex_in_json_and_as_raw_bytes_on_the_wire() {
         let id = StreamId::from(HEX);
         let json = serde_json::to_string(&id).unwrap();
         assert_eq!(json, format!("\"{HEX}\""));

@@ -72,7 +72,7 @@ mod tests {
     use crate::id::SecretKey;
 
     #[test]
-    fn only_what_was_found_right_is_right_without_a_look() {
+    fn signature_cache_accepts_only_verified_signatures() {
         let [key, other] = [1, 2].map(|byte| SecretKey::from_bytes([byte; 32]));
         let (peer, signature) = (key.peer_id(), key.sign(b"this"));
         for remembers in [true, false] {

@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn only_fields_go_that_the_other_does_not_have_and_that_are_filled() {
+    fn removes_only_defaulted_fields_that_the_other_schema_lacks() {
         let [one, other] = [Schema::of::<one::Tree>(), Schema::of::<other::Tree>()];
         let expected = Schema::of::<both::Tree>().digest();
         let filled = filled::<one::Tree>();

@@ -368,7 +368,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn who_has_the_schema_alone_finds_the_same_value(tree in trees(), after in 0..9_usize) {
+        fn schema_and_type_decode_the_same_value(tree in trees(), after in 0..9_usize) {
             let mut bytes = wire::encode(&tree).unwrap();
             let expected = Some((after, bytes.clone()));
             bytes.extend(vec![1; after]);
@@ -376,7 +376,7 @@ mod tests {
         }
 
         #[test]
-        fn who_has_the_schema_alone_refuses_the_same_bytes(
+        fn schema_and_type_reject_the_same_bytes(
             tree in trees(),
             changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..4),
             depth in 240..260_u32,
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_schema_of_endless_parts_is_not_followed_for_long() {
+    fn copying_unbounded_empty_elements_terminates() {
         let unit = Shape::Primitive(Primitive::Unit);
         let endless = Shape::Array(usize::MAX, Box::new(unit));
         let schema = Schema::new(endless, Vec::new());

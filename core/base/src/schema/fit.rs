@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_type_reads_what_serde_can_fill_or_pass_over() {
+    fn defaulted_and_ignored_fields_are_compatible() {
         let both = [
             fit::<grown::Order>(Schema::of::<old::Order>()),
             fit::<old::Order>(Schema::of::<old::Order>()),
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_named_by_its_path() {
+    fn incompatibilities_are_reported_with_their_paths() {
         let fit_of = |fit: Compatibility| (fit.is_readable, told(&fit).join("; "));
         let retyped = fit_of(fit::<changed::Order>(Schema::of::<old::Order>()));
         let says = "`Order.price`: u32 there, String here".to_owned();
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn every_variant_is_shown_also_deep_inside() {
+    fn examples_cover_nested_variants() {
         let schema = Schema::of::<recursive::Tree>();
         assert_eq!(told(&fit::<recursive::Tree>(schema)), Vec::<String>::new());
         let pruned = fit::<pruned::Tree>(schema);

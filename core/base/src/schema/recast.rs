@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_written_as_another_type_has_it() {
+    fn value_is_transcoded_to_another_schema() {
         let order = |kind, id| new::Order {
             kind,
             note: None,

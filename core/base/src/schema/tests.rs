@@ -116,7 +116,7 @@ types! {
 }
 
 #[test]
-fn equal_shapes_agree_and_every_change_of_the_shape_shows() {
+fn digest_changes_exactly_if_the_shape_changes() {
     let same = [fingerprint::<base::T>(), fingerprint::<base_again::T>()];
     assert_eq!(same[0], same[1]);
     let changed = [
@@ -203,7 +203,7 @@ types! {
 }
 
 #[test]
-fn generic_types_are_told_apart_by_what_they_hold() {
+fn generic_types_are_distinguished_by_their_contents() {
     assert_ne!(
         fingerprint::<generic::Pair>(),
         fingerprint::<generic_changed::Pair>()
@@ -250,7 +250,7 @@ types! {
 }
 
 #[test]
-fn recursive_types_are_traced_whole() {
+fn recursive_types_are_traced_completely() {
     assert!(is_whole::<recursive::List>());
     assert!(is_whole::<recursive::Tree>());
     assert!(is_whole::<recursive::Expression>());
@@ -262,7 +262,7 @@ fn recursive_types_are_traced_whole() {
 }
 
 #[test]
-fn types_without_values_end_and_are_unknown() {
+fn tracing_uninhabited_types_terminates() {
     assert!(is_whole::<recursive::Endless>());
     assert!(is_whole::<recursive::Ping>());
     assert!(!is_whole::<recursive::Before>());
@@ -351,7 +351,7 @@ impl TryFrom<refusing::Range> for refusing::Ordered {
 }
 
 #[test]
-fn types_that_refuse_the_first_samples_are_given_others() {
+fn tracer_tries_other_samples_after_a_rejection() {
     assert!(is_whole::<Email>());
     assert!(is_whole::<refusing::Contact>());
     assert!(is_whole::<refusing::With>());
@@ -361,7 +361,7 @@ fn types_that_refuse_the_first_samples_are_given_others() {
 }
 
 #[test]
-fn what_lies_behind_a_type_that_refuses_all_samples_is_unknown() {
+fn fields_after_a_type_that_rejects_all_samples_are_unknown() {
     let shape = body(Schema::of::<refusing::Behind>(), "Behind");
     let Shape::Fields(_, shapes) = shape else {
         panic!("{shape:?}")
@@ -392,7 +392,7 @@ types! {
 }
 
 #[test]
-fn types_that_the_data_must_describe_end_the_same_way_each_time() {
+fn self_describing_types_are_traced_deterministically() {
     assert_eq!(
         fingerprint::<self_describing::Holder>(),
         fingerprint::<self_describing::Holder>()
@@ -424,7 +424,7 @@ types! {
 }
 
 #[test]
-fn every_variant_of_types_that_hold_each_other_is_reached() {
+fn all_variants_of_mutually_recursive_types_are_traced() {
     assert!(is_whole::<wide::Wide>());
     assert!(is_whole::<late::E>());
     assert!(is_whole::<Vec<late::F>>());
@@ -442,13 +442,13 @@ types! {
 }
 
 #[test]
-fn names_that_are_only_read_are_no_part_of_the_shape() {
+fn aliases_are_not_part_of_the_schema() {
     assert_eq!(Schema::of::<aliased::T>(), Schema::of::<plain::T>());
     assert!(is_whole::<aliased::T>());
 }
 
 #[test]
-fn a_schema_comes_back_from_its_bytes_and_others_are_refused() {
+fn schema_round_trips_and_invalid_bytes_are_rejected() {
     let schemas = [
         Schema::of::<wide::Wide>(),
         Schema::of::<recursive::Expression>(),
@@ -466,7 +466,7 @@ fn a_schema_comes_back_from_its_bytes_and_others_are_refused() {
 }
 
 #[test]
-fn a_stream_is_named_by_the_first_named_types() {
+fn stream_id_depends_on_the_outermost_type_names() {
     let same = [
         Schema::of::<base::T>().stream_id(),
         Schema::of::<variant_added::T>().stream_id(),
@@ -507,7 +507,7 @@ fn encoded<T: Serialize + serde::de::DeserializeOwned + 'static>(
 }
 
 #[test]
-fn a_value_that_would_not_be_read_as_it_is_has_no_encoding() {
+fn value_that_does_not_round_trip_fails_to_encode() {
     use flawed::{Deep, Either, Flat, Inner, Kind, OneWay, Order, Tagged};
 
     let order = |note: Option<&str>| Order {
@@ -556,7 +556,7 @@ fn a_value_that_would_not_be_read_as_it_is_has_no_encoding() {
 }
 
 #[test]
-fn a_value_that_its_own_type_refuses_has_no_encoding() {
+fn value_that_its_own_type_rejects_fails_to_encode() {
     for _ in 0..100 {
         let wrong = encoded(&Email("nobody".to_owned()));
         assert!(matches!(wrong, Err(EncodeError::Unreadable { .. })));

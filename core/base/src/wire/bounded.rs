@@ -545,7 +545,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn within_the_bounds_values_are_what_they_are(
+        fn values_within_the_limits_round_trip(
             shapes in prop::collection::vec(shapes(), 0..4),
             extra in 0..3_usize,
         ) {
@@ -559,7 +559,7 @@ mod tests {
         }
 
         #[test]
-        fn other_bytes_are_refused_alike(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
+        fn invalid_bytes_are_rejected_as_by_the_plain_decoder(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
             let (bounded, plain) = (decode_bounded::<Shape>(&bytes), decode::<Shape>(&bytes));
             // Compare the debug output, because NaN is not equal to itself.
             prop_assert_eq!(format!("{bounded:?}"), format!("{plain:?}"));
@@ -605,7 +605,7 @@ mod tests {
     }
 
     #[test]
-    fn elements_without_bytes_have_an_end() {
+    fn zero_length_elements_are_limited() {
         let units = |count: usize| encode(&count).unwrap();
         for count in [0, 1, 70_000, FREE_ELEMENTS] {
             let decoded = decode_bounded::<Vec<Unit>>(&units(count)).unwrap();

@@ -56,7 +56,7 @@ mod tests {
     struct Three(#[serde(deserialize_with = "vec::<_, _, 3>")] Vec<u8>);
 
     #[test]
-    fn a_longer_list_is_refused() {
+    fn list_above_the_limit_is_rejected() {
         for len in 0..8 {
             let wire = postcard::to_stdvec(&Sent(vec![7; len])).unwrap();
             let decoded = postcard::from_bytes::<Three>(&wire);

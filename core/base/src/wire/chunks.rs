@@ -167,7 +167,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn they_read_like_the_same_bytes_in_one_piece(
+        fn chunks_read_like_contiguous_bytes(
             bytes in prop::collection::vec(any::<u8>(), 0..200),
             lens in prop::collection::vec(0..30usize, 0..12),
             steps in prop::collection::vec((0..3u8, 0..50usize), 0..12),
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_lies_in_two_chunks_is_copied() {
+    fn only_ranges_that_span_chunks_are_copied() {
         let bytes = Bytes::from(vec![7; 30]);
         let mut chunks = chunks_of(&bytes, &[10, 10]).split_to(30);
         let is_in_place = |len| {

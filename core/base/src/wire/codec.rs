@@ -250,7 +250,7 @@ mod tests {
         }
 
         #[test]
-        fn what_follows_a_value_is_refused(shape in shapes(), extra in 1..5usize) {
+        fn trailing_bytes_are_rejected(shape in shapes(), extra in 1..5usize) {
             let mut bytes = encode(&shape).unwrap();
             bytes.extend(vec![0; extra]);
             prop_assert_eq!(decode::<Shape>(&bytes), Err(DecodeError::TrailingBytes(extra)));

@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_of_four_gigabytes_is_refused_before_anything_is_kept_for_it() {
+    fn oversized_header_is_rejected_before_buffering() {
         let mut buffer = FrameBuffer::new(1_024);
         buffer.push(Bytes::from_static(&[0xff; 4]));
         let refused = Err(FrameError::TooLarge {
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_that_does_not_fit_leaves_the_output_as_it_was() {
+    fn oversized_frame_leaves_the_output_unchanged() {
         let mut out = BytesMut::from(&b"before"[..]);
         let error = encode_frame(&[0u8; 32], 16, &mut out).unwrap_err();
         assert_eq!(error, FrameError::TooLarge { len: 32, max: 16 });

@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proof_is_worth_nothing_elsewhere() {
+    fn proof_is_bound_to_secret_side_connection_and_peers() {
         let secret = NetworkSecret::new("s", context().network);
         let other = NetworkSecret::new("t", context().network);
         let hello = hello(Some(&secret), Side::Dialer);
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_are_had_by_both_or_by_none() {
+    fn secret_on_only_one_side_is_rejected() {
         let secret = NetworkSecret::new("s", context().network);
         let refused = Err(HelloError::NotAdmitted);
         let with = hello(Some(&secret), Side::Dialer);
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn other_networks_and_versions_are_refused_with_their_codes() {
+    fn other_networks_and_versions_are_rejected_with_their_codes() {
         let elsewhere = HelloContext {
             network: NetworkId::from("other"),
             ..context()
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_common_version_is_taken() {
+    fn newest_common_version_is_selected() {
         let range = |min, max| VersionRange { min, max };
         assert_eq!(range(1, 3).newest_common(range(2, 9)), Some(3));
         assert_eq!(range(2, 9).newest_common(range(1, 2)), Some(2));

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_text_is_explained() {
+    fn parse_errors_describe_the_problem() {
         let id = "ab".repeat(32);
         let many = vec!["1.1.1.1:1"; 17].join(",");
         for (text, message) in [

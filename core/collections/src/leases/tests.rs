@@ -232,7 +232,7 @@ fn all_rules_hold() {
 }
 
 #[test]
-fn deliberate_bugs_are_noticed() {
+fn deliberate_bugs_are_detected() {
     assert_noticed(&RULES, |mutant| Cluster::new(Some(mutant)));
 }
 

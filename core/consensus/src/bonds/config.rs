@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn impossible_configurations_are_refused() {
+    fn invalid_configurations_are_rejected() {
         let config = Config::default();
         assert_eq!(config.validate(), Ok(()));
         let zero = Config {

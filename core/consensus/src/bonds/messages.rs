@@ -351,7 +351,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn items_survive_the_wire(items in prop::collection::vec(items(), 1..20)) {
+        fn items_round_trip(items in prop::collection::vec(items(), 1..20)) {
             let frame = build(&items);
             prop_assert_eq!(decode(&frame.body()).unwrap(), items);
             let bytes = frame.clone().into_chunks().concat();
@@ -366,7 +366,7 @@ mod tests {
         }
 
         #[test]
-        fn a_frame_cut_short_or_prolonged_is_no_frame_of_the_same_items(
+        fn truncated_frame_does_not_decode_to_the_same_items(
             items in prop::collection::vec(items(), 1..4),
             cut in any::<prop::sample::Index>(),
         ) {

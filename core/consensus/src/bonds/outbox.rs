@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_take_turns_and_keep_their_order() {
+    fn groups_are_served_round_robin_in_fifo_order() {
         let mut outbox = Outbox::default();
         for byte in 0..3 {
             outbox.push(group(1), message(1, byte));
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn the_group_that_says_too_much_pays_for_it() {
+    fn overflow_drops_messages_of_the_largest_queue() {
         let mut outbox = Outbox::default();
         outbox.push(group(1), Said::Depart);
         outbox.push(group(1), message(1 << 20, 0));
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_stay_near_their_aim_and_within_their_limit() {
+    fn frames_stay_near_the_target_length_and_within_the_limit() {
         let mut outbox = Outbox::default();
         for _ in 0..100 {
             outbox.push(group(1), message(2_000, 1));
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_of_a_lost_bond_are_forgotten_alone() {
+    fn ending_a_bond_drops_only_its_messages() {
         let mut outbox = Outbox::default();
         outbox.push(group(1), message(10, 1));
         outbox.push(group(1), Said::Depart);

@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proof_is_worth_nothing_elsewhere() {
+    fn key_proof_is_bound_to_link_side_and_group() {
         let key = ProofKey::new(&GroupKey::from_bytes([1; 32]));
         let other = ProofKey::new(&GroupKey::from_bytes([2; 32]));
         let group = GroupId::from("group");
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proof_of_a_writer_is_worth_nothing_elsewhere() {
+    fn write_proof_is_bound_to_link_side_and_group() {
         let key = WriteKey::from_bytes([1; 32]);
         let writer = WriteGuard::new(&WriteAccess::Writer(key.clone()));
         let reader = WriteGuard::new(&WriteAccess::Reader(key.verifier()));
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn readers_prove_nothing_and_are_taken_for_readers() {
+    fn peer_without_a_write_proof_is_a_reader() {
         let key = WriteKey::from_bytes([1; 32]);
         let group = GroupId::from("group");
         let writer = WriteGuard::new(&WriteAccess::Writer(key.clone()));

@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_was_certified_is_believed() {
+    fn modified_certificate_fails_verification() {
         let (key, genuine) = certificate();
         assert!(genuine.is_genuine(&key, &GROUP));
         assert!(!genuine.is_genuine(&WriteKey::from_bytes([8; 32]), &GROUP));
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn an_offer_has_the_snapshot_that_its_certificate_names() {
+    fn offer_must_match_the_certified_snapshot() {
         let (key, certificate) = certificate();
         let manifest = Manifest {
             generation: certificate.generation,

@@ -370,7 +370,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_that_cannot_be_added_up_are_refused() {
+    fn durations_that_could_overflow_are_rejected() {
         let long: [fn(&mut Config) -> &mut Duration; 9] = [
             |it| &mut it.heartbeat_interval,
             |it| &mut it.heartbeat_jitter,
@@ -398,7 +398,7 @@ mod tests {
         assert_eq!(config.validate(), Ok(()));
     }
     #[test]
-    fn as_many_entries_are_asked_for_at_a_time_as_make_sense() {
+    fn fetch_batch_size_is_validated_and_capped() {
         let batch = |fetch_batch_size| Config {
             fetch_batch_size,
             ..Config::default()

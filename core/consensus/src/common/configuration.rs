@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn those_demoted_most_often_are_remembered() {
+    fn most_frequently_demoted_peers_are_retained() {
         let peer = |n: u8| PeerId::from_bytes([n; 32]);
         let mut configuration = Configuration::default();
         for _ in 0..3 {

@@ -223,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_tell_of_their_commands_alone() {
+    fn slices_contain_only_their_own_outputs() {
         let mut outputs = OutputsBuilder::default();
         outputs.push(b"one");
         outputs.push(b"");

@@ -282,7 +282,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_store_has_had_the_runs_before_the_present_one_and_no_others() {
+    fn run_ids_detect_a_rollback() {
         // The store's runs have the ids 101 to 112.
         let runs = (101..=112).fold(Runs::NONE, Runs::then);
         let lacks = |boot, id| runs.lack(12, Run { boot, id });

@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_left_proves_nothing_beside_one_that_has_forgotten() {
+    fn departed_member_proves_nothing_if_another_member_lost_its_state() {
         // After 2 left, 3 may have admitted other members, which store all later writes.
         assert!(!goes_on_beside_one_that_has_forgotten(&Config::default()));
         // Both peers have left, and name the members that had joined by then.
@@ -406,7 +406,7 @@ mod tests {
 
     #[cfg(feature = "testing")]
     #[test]
-    fn deliberate_bugs_are_noticed() {
+    fn deliberate_bugs_are_detected() {
         let config = Config {
             mutant: Some(smalti_base::Mutant::FormerBesideForgetful),
             ..Config::default()
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn incarnations_that_are_over_are_no_longer_waited_for() {
+    fn ended_incarnations_are_not_awaited() {
         let ours = part(at(9, 2), at(8, 2), &[1, 2, 3]);
         let empty = part(Position::ZERO, Position::ZERO, &[]);
         let two = (member(2, 2), OF, empty.clone());
@@ -443,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn an_incarnation_named_by_an_answer_alone_may_be_younger_than_the_answers() {
+    fn incarnation_named_only_by_an_answer_may_be_newer_than_the_answers() {
         let ours = part(at(9, 2), at(8, 2), &[1, 2, 3]);
         let mut two = part(at(9, 2), at(8, 2), &[1, 2, 3, 5, 6]);
         let others = |two: &Remains| {
@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_has_said_farewell_is_not_waited_for() {
+    fn member_that_sent_a_leave_message_is_not_awaited() {
         let ours = part(at(9, 2), at(8, 2), &[1, 2, 3]);
         let two = (member(2, 2), 0, nothing());
         let found = left(judge(&ours, at(8, 2), std::slice::from_ref(&two)));
@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn members_that_others_know_of_are_waited_for() {
+    fn members_known_to_other_participants_are_awaited() {
         let ours = part(at(9, 2), at(8, 2), &[1, 2]);
         let mut two = nothing();
         two.knows = vec![member(8, 1)];
@@ -485,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn who_can_elect_a_leader_is_left_alone() {
+    fn generation_that_can_elect_a_leader_is_not_recovered() {
         // Schedule D1b: only 4 knows of the voters 1 and 3, and 1 has started a new incarnation.
         let ours = part(at(5, 1), at(4, 1), &[1, 2, 3]);
         let two = part(at(5, 1), at(4, 1), &[1, 2, 3]);
@@ -527,7 +527,7 @@ mod tests {
     }
 
     #[test]
-    fn who_never_stands_for_election_is_not_waited_for() {
+    fn learner_that_never_campaigns_is_not_awaited() {
         // In the configuration of 5, members 1 and 2 form a quorum. In their own configuration,
         // they also need 3 or 4.
         let ours = part(at(5, 1), at(5, 1), &[1, 2, 3, 4]);
@@ -546,7 +546,7 @@ mod tests {
     }
 
     #[test]
-    fn a_learner_that_is_needed_and_has_the_best_log_is_waited_for() {
+    fn needed_learner_with_the_best_log_is_awaited() {
         // 3 is unreachable. Only 1 has the change that promotes 4, and 4 has later entries from
         // another leader.
         let ours = part(at(7, 1), at(5, 1), &[1, 2, 3, 4]);
@@ -565,7 +565,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_rolled_back_is_neither_elected_nor_elects() {
+    fn rolled_back_member_neither_votes_nor_is_elected() {
         // 3 has failed. 1 knows that 2 was rolled back, but 2 does not.
         let mut ours = part(at(5, 1), at(5, 1), &[1, 2, 3]);
         let gone = (member(3, 2), 0, nothing());
@@ -584,7 +584,7 @@ mod tests {
     }
 
     #[test]
-    fn the_candidate_has_all_that_is_known_to_be_committed() {
+    fn candidate_has_all_entries_known_to_be_committed() {
         // 4 has an uncommitted entry from a later term at an index that 1 knows to be committed.
         let ours = part(at(5, 1), at(5, 1), &[1, 2, 3]);
         let others = |has_floor| {
@@ -602,7 +602,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_that_nobody_has_any_more_makes_nobody_fit_to_go_on_from_nothing() {
+    fn lost_floor_entry_does_not_make_an_empty_log_eligible() {
         // The member that knew of entry 9 has started a new incarnation. 4 has the best remaining
         // log, and 1 has none.
         let mut empty = part(Position::ZERO, Position::ZERO, &[]);
@@ -617,7 +617,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_no_log_cannot_judge() {
+    fn member_without_a_log_cannot_prove_quorum_loss() {
         let empty = part(Position::ZERO, Position::ZERO, &[]);
         let found = left(judge(&empty, Position::ZERO, &[]));
         assert!(found.missing.is_empty() && !found.is_proved());
@@ -632,7 +632,7 @@ mod tests {
     }
 
     #[test]
-    fn of_equal_logs_one_that_may_lead_is_gone_on_from() {
+    fn non_observer_is_preferred_among_equal_logs() {
         let mut ours = part(at(5, 1), at(5, 1), &[2, 3]);
         ours.part.as_mut().unwrap().is_observer = true;
         let four = (member(4, 1), OF, part(at(5, 1), at(5, 1), &[2, 3]));

@@ -269,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_member_comes_to_the_same_key() {
+    fn passphrase_derivation_is_stable() {
         let key = GroupKey::from_secret("correct horse battery staple");
         // Changing the derivation would separate members that share a secret.
         assert_eq!(
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn the_digits_of_a_key_are_the_key() {
+    fn hexadecimal_secret_is_used_as_the_key() {
         let key = GroupKey::from_rng(&mut ChaCha8Rng::seed_from_u64(1));
         let text = Digest::from_bytes(*key.as_bytes()).to_string();
         assert_eq!(GroupKey::from_secret(&text).as_bytes(), key.as_bytes());
@@ -314,14 +314,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_derived_tells_purposes_apart() {
+    fn subkeys_differ_by_purpose() {
         let key = GroupKey::from_bytes([7; 32]);
         assert_ne!(*key.derive("a"), *key.derive("b"));
         assert_ne!(*key.derive("a"), *key.as_bytes());
     }
 
     #[test]
-    fn a_group_is_its_key_and_its_writers() {
+    fn group_id_depends_on_the_key_and_the_write_verifier() {
         let (key, other) = (GroupKey::from_bytes([1; 32]), GroupKey::from_bytes([2; 32]));
         let writers = [3, 4].map(|byte| WriteVerifier::from_bytes([byte; 32]));
         let ids = [
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_key_does_not_show_itself() {
+    fn debug_output_hides_the_group_key() {
         assert_eq!(
             format!("{:?}", GroupKey::from_bytes([7; 32])),
             "GroupKey(..)"

@@ -250,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_writer_comes_to_the_same_verifier() {
+    fn write_key_derivation_is_stable() {
         let key = WriteKey::from_secret("correct horse battery staple");
         // Changing the derivation would separate members that share a secret.
         assert_eq!(
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn only_who_knows_the_key_signs_for_its_verifier() {
+    fn only_the_write_key_signs_for_its_verifier() {
         let key = WriteKey::from_bytes([1; 32]);
         let signature = key.signer().sign(b"message");
         assert_eq!(key.verifier().verify(b"message", &signature), Ok(()));
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_verifier_is_written_in_digits_and_encoded_in_bytes() {
+    fn verifier_displays_as_hex_and_encodes_as_bytes() {
         let verifier = WriteKey::from_bytes([1; 32]).verifier();
         assert_eq!(verifier.to_string().parse(), Ok(verifier));
         let bytes = smalti_base::wire::encode(&verifier).unwrap();
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_and_the_verifier_of_another_are_refused_together() {
+    fn mismatched_key_and_verifier_are_rejected() {
         let (key, other) = (WriteKey::from_bytes([1; 32]), WriteKey::from_bytes([2; 32]));
         let new = |key: Option<&WriteKey>, verifier| WriteAccess::new(key.cloned(), verifier);
         let open = new(None, None).unwrap();
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_key_does_not_show_itself() {
+    fn debug_output_hides_the_write_key() {
         let key = WriteKey::from_bytes([7; 32]);
         assert_eq!(format!("{key:?}"), "WriteKey(..)");
         let shown = format!("{:?}", WriteAccess::Writer(key));

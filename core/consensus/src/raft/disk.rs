@@ -230,7 +230,7 @@ mod tests {
     use crate::{Configuration, Generation, Message, Position, Run, Term};
 
     #[test]
-    fn while_the_disk_hangs_the_latest_messages_wait() {
+    fn stalled_disk_holds_only_the_newest_messages() {
         let peer = PeerId::from_bytes([1; 32]);
         let envelope = |term| Envelope {
             from: Incarnation::from_bytes([1; 16]),
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chunk_of_the_next_snapshot_is_not_written_with_the_one_before() {
+    fn next_snapshot_is_staged_in_a_separate_write() {
         let at = |index| Position {
             term: Term(1),
             index: Index(index),

@@ -212,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_committed_is_no_backlog() {
+    fn settled_entries_leave_the_backlog() {
         let mut backlog = Backlog::default();
         backlog.appended(Index(4), 10);
         backlog.appended(Index(5), 20);

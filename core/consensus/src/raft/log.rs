@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_is_in_force_when_appended_and_undone_when_truncated() {
+    fn configuration_applies_on_append_and_reverts_on_truncation() {
         let mut log = log(&[1]);
         for (index, voters) in [(2, 3), (3, 4)] {
             log.append(Entry {
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slice_has_one_entry_at_least_and_what_fits() {
+    fn slice_respects_limits_but_returns_at_least_one_entry() {
         let log = log(&[1, 1, 1, 1]);
         let size = entry(1, 1).size();
         let indexes = |from, bytes, count| {

@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_holds_what_was_written() {
+    fn image_recovers_its_writes() {
         let found = began().recovered().unwrap();
         assert_eq!(found.hard_state, samples::hard_state(1));
         assert_eq!(found.entries, samples::entries(1..=6, 1));
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_carried_out_in_their_order() {
+    fn write_fields_are_applied_in_order() {
         let snapshot = Some(samples::manifest(9, 1));
         let table: [(&str, Write, &[u64], Option<u64>); 5] = [
             (
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_write_changes_nothing() {
+    fn rejected_write_changes_nothing() {
         let mut image = began();
         let hole = Write {
             hard_state: Some(samples::hard_state(2)),
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_of_what_was_recovered_goes_on_from_there() {
+    fn recovered_image_accepts_further_writes() {
         let image = began();
         let mut anew = StoreImage::from(image.recovered().unwrap());
         assert_eq!(anew, image);
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_do_not_mix_and_are_forgotten_one_by_one() {
+    fn groups_are_isolated_and_deleted_individually() {
         let (a, b) = (GroupId::from("a"), GroupId::from("b"));
         let mut store = InMemoryStorage::new();
         for (group, boot) in [(a, 1), (b, 2)] {

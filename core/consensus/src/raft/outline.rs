@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_and_the_snapshot_are_where_each_write_leaves_them() {
+    fn writes_update_the_log_and_snapshot_bounds() {
         let snapshot = |index| Some(samples::manifest(index, 0));
         let compact = |through| Write {
             snapshot: snapshot(7),
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn what_contradicts_is_refused() {
+    fn inconsistent_writes_are_rejected() {
         let put = |entries| Write {
             entries,
             ..Write::default()
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_begins_with_its_hard_state() {
+    fn first_write_requires_a_hard_state() {
         let mut outline = Outline::default();
         let entries = Write {
             entries: vec![Entry {
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn staging_another_position_begins_anew() {
+    fn staging_another_position_starts_a_new_snapshot() {
         let mut outline = began();
         let stage = |index, number| Write {
             staged: Some(samples::chunk(index, number)),

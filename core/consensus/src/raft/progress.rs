@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn one_probe_at_a_time_until_the_logs_agree() {
+    fn one_probe_is_in_flight_until_the_logs_match() {
         let mut progress = progress();
         assert!(progress.may_send());
         progress.sent(Index(10));
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_probe_is_sent_again_at_the_next_heartbeat() {
+    fn lost_probe_is_retried_at_the_next_heartbeat() {
         let mut progress = progress();
         progress.sent(Index(10));
         progress.heartbeat();
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn only_so_many_appends_are_on_their_way() {
+    fn in_flight_appends_are_limited() {
         let mut progress = progress();
         progress.matched(Index(10));
         for last in 11..11 + IN_FLIGHT_MAX as u64 {
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_that_leads_nowhere_waits_for_the_next_heartbeat() {
+    fn rejection_without_progress_waits_for_the_next_heartbeat() {
         let mut progress = progress();
         progress.sent(Index(10));
         progress.refused(Index(10), Index(10), false);
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_below_what_matched_is_old_news() {
+    fn rejection_below_the_match_index_is_stale() {
         let mut progress = progress();
         progress.matched(Index(10));
         assert!(!progress.refused(Index(9), Index(3), false));

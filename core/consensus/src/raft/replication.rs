@@ -419,7 +419,7 @@ mod tests {
     use crate::{Payload, Term};
 
     #[test]
-    fn what_was_fetched_follows_on_what_is_committed() {
+    fn fetched_entries_must_follow_the_commit_index() {
         let blank = |index, term| Entry {
             term: Term(term),
             index: Index(index),

@@ -976,7 +976,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_is_applied_only_after_the_one_before_it_and_only_once() {
+    fn commands_are_applied_in_sequence_and_only_once() {
         let mut replica = with_sessions(1_000);
         let gap = Applied::Gap {
             session: SessionId(Index(2)),
@@ -998,7 +998,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_log_has_first_decides_on_a_command_that_was_given_up() {
+    fn log_order_decides_between_a_command_and_its_cancellation() {
         let mut replica = with_sessions(1_000);
         let empty = || Payload::Commands(batch(2, 1, &[None]));
         let reports = apply_all(&mut replica, vec![empty(), commands(2, 1, &[b"a", b"b"])]);
@@ -1020,7 +1020,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_of_unknown_sessions_are_refused() {
+    fn commands_of_unknown_sessions_are_rejected() {
         let mut replica = with_sessions(1_000);
         let unknown = Applied::UnknownSession(SessionId(Index(9)));
         assert_eq!(
@@ -1032,7 +1032,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_of_others_are_applied_and_not_reported() {
+    fn commands_of_other_members_are_applied_but_not_reported() {
         let mut replica = with_sessions(1_000);
         let another_boot = Owner {
             run: Run { boot: 1, id: 0 },
@@ -1072,7 +1072,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_point_comes_after_so_many_bytes_as_well() {
+    fn byte_limit_triggers_a_snapshot_point() {
         let config = Config {
             snapshot_bytes: 1_000,
             ..Config::default()
@@ -1106,7 +1106,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshots_are_of_the_snapshot_point_with_the_voters_there() {
+    fn snapshot_has_the_state_and_voters_of_its_snapshot_point() {
         let mut replica = with_sessions(5);
         assert_eq!(replica.snapshot(), None);
         let voters = |peers: &[u8]| Configuration {
@@ -1185,7 +1185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_that_is_not_whole_changes_nothing() {
+    fn corrupt_snapshot_changes_nothing() {
         let mut replica = with_sessions(4);
         apply_all(&mut replica, vec![commands(2, 1, &[b"a"])]);
         let good = replica.snapshot().unwrap();
@@ -1252,7 +1252,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_behind_a_seal_is_applied_until_it_is_reopened_also_after_a_snapshot() {
+    fn seal_blocks_commands_until_reopened_even_after_a_snapshot() {
         let mut replica = with_sessions(1_000);
         apply_all(
             &mut replica,
@@ -1304,7 +1304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_creation_that_was_left_is_forgotten() {
+    fn leaving_a_generation_resets_the_replica() {
         let mut replica = replica(1, 1);
         apply_first(&mut replica);
         assert!(replica.snapshot().is_some());
@@ -1427,7 +1427,7 @@ mod tests {
         }
 
         #[test]
-        fn a_member_that_began_with_a_snapshot_is_like_the_others(steps in steps(), interval in 1..20u64) {
+        fn replica_started_from_a_snapshot_matches_the_others(steps in steps(), interval in 1..20u64) {
             let (entries, _) = log(&steps);
             let mut whole = replica(1, interval);
             let mut started: Option<Replica<List>> = None;

@@ -799,7 +799,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_is_asked_for_before_the_first_call() {
+    fn session_is_requested_before_the_first_call() {
         let mut client = client();
         assert_eq!(client.outgoing(at(0), None, Term(1)), Outgoing::default());
         assert_eq!(client.poll_timeout(), None);
@@ -823,7 +823,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_queued_in_a_turn_is_one_batch() {
+    fn commands_of_one_turn_form_one_batch() {
         let mut client = with_session();
         execute(&mut client, 0..3);
         let batches = turn(&mut client, 0);
@@ -842,7 +842,7 @@ mod tests {
     }
 
     #[test]
-    fn while_some_batches_are_on_their_way_the_next_is_gathered() {
+    fn commands_accumulate_while_batches_are_in_flight() {
         let mut client = with_session();
         for call in 0..FLIGHTS_MAX as u64 {
             execute(&mut client, call..call + 1);
@@ -868,7 +868,7 @@ mod tests {
     }
 
     #[test]
-    fn what_brings_nothing_is_sent_again() {
+    fn unanswered_batches_are_resent() {
         let mut client = with_session();
         execute(&mut client, 0..1);
         turn(&mut client, 0);
@@ -886,7 +886,7 @@ mod tests {
     }
 
     #[test]
-    fn another_leader_or_term_is_sent_all_that_is_open() {
+    fn leader_or_term_change_resends_pending_batches() {
         let mut client = with_session();
         execute(&mut client, 0..2);
         turn(&mut client, 0);
@@ -903,7 +903,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_is_filled_once() {
+    fn each_gap_triggers_one_resend() {
         let mut client = with_session();
         for call in 0..4 {
             execute(&mut client, call..call + 1);
@@ -927,7 +927,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_lead_is_left_alone_for_a_while() {
+    fn rejection_by_the_leader_delays_the_retry() {
         let mut client = with_session();
         execute(&mut client, 0..1);
         turn(&mut client, 0);
@@ -960,7 +960,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_made_together_end_together_as_far_as_they_were_applied() {
+    fn calls_submitted_together_complete_together() {
         let mut client = with_session();
         execute_many(&mut client, 0..3);
         execute(&mut client, 3..4);
@@ -990,7 +990,7 @@ mod tests {
     }
 
     #[test]
-    fn of_calls_made_together_those_given_up_in_time_leave_no_place() {
+    fn calls_cancelled_before_sending_use_no_sequence_number() {
         let mut client = with_session();
         execute_many(&mut client, 0..7);
         for call in [0, 3, 6, 3, 4] {
@@ -1008,7 +1008,7 @@ mod tests {
     }
 
     #[test]
-    fn many_calls_made_together_are_divided_among_batches() {
+    fn large_submission_is_split_into_batches() {
         let mut client = with_session();
         let all = u64::from(BATCH_COUNT_MAX) * 2 + 3;
         execute(&mut client, 0..1);
@@ -1024,7 +1024,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_given_up_ends_at_once_if_it_was_never_sent() {
+    fn unsent_call_is_cancelled_immediately() {
         let mut client = with_session();
         execute(&mut client, 0..4);
         for call in [1, 1, 77] {
@@ -1039,7 +1039,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_call_given_up_after_it_was_sent_the_log_decides() {
+    fn log_decides_the_outcome_of_a_call_cancelled_after_sending() {
         let mut client = with_session();
         execute(&mut client, 0..2);
         turn(&mut client, 0);
@@ -1069,7 +1069,7 @@ mod tests {
     }
 
     #[test]
-    fn with_the_session_only_what_was_sent_is_lost() {
+    fn losing_the_session_ends_only_sent_calls() {
         let mut client = with_session();
         execute(&mut client, 0..2);
         turn(&mut client, 0);
@@ -1098,7 +1098,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_snapshot_skipped_is_read_from_its_sessions() {
+    fn outcomes_are_read_from_the_sessions_of_a_snapshot() {
         let mut sessions = Sessions::default();
         let mut client = client();
         assert!(client.outgoing(at(0), leader(), Term(1)).open);
@@ -1126,7 +1126,7 @@ mod tests {
     }
 
     #[test]
-    fn with_the_generation_all_calls_end() {
+    fn discarding_the_generation_ends_all_calls() {
         let mut client = with_session();
         execute(&mut client, 0..2);
         turn(&mut client, 0);
@@ -1156,7 +1156,7 @@ mod tests {
     }
 
     #[test]
-    fn at_the_end_all_calls_end() {
+    fn stopping_ends_all_calls() {
         let mut client = with_session();
         execute(&mut client, 0..1);
         turn(&mut client, 0);
@@ -1180,7 +1180,7 @@ mod tests {
     }
 
     #[test]
-    fn too_long_and_too_many_calls_are_refused() {
+    fn oversized_and_excess_calls_are_rejected() {
         let mut client = with_session();
         let long = vec![0; COMMAND_LEN_MAX + 1];
         let refused = client.execute(CallId(0), &long);
@@ -1225,7 +1225,7 @@ mod tests {
     }
 
     #[test]
-    fn many_calls_given_up_leave_nothing_behind() {
+    fn cancelled_calls_do_not_leak() {
         let mut client = client();
         for call in 0..10_000 {
             execute(&mut client, call..call + 1);
@@ -1499,7 +1499,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(2_000))]
         #[test]
-        fn each_command_is_applied_exactly_once_whatever_happens_on_its_way(
+        fn commands_are_applied_exactly_once_under_random_faults(
             steps in steps(),
             sessions_max in prop_oneof![3 => Just(100u32), 1 => Just(2)],
             bytes_max in prop_oneof![3 => Just(1_000_000u32), 1 => Just(100)],

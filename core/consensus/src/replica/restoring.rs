@@ -222,12 +222,12 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_is_put_back_by_all_members_alike() {
+    fn all_members_restore_a_backup_identically() {
         all_put_the_same_back(Config::default());
     }
 
     #[test]
-    fn what_is_not_whole_changes_nothing() {
+    fn incomplete_or_invalid_backup_changes_nothing() {
         let mut member = Member::new(Config::default());
         member.command(b"kept");
         let state = member.replica.state().clone();
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_are_forgotten_with_their_session() {
+    fn parts_are_discarded_with_their_session() {
         let mut member = Member::new(Config::default());
         let bytes = Bytes::from_static(b"part");
         assert_eq!(member.part(0, &bytes), RestoreOutcome::Done);
@@ -259,7 +259,7 @@ mod tests {
 
     #[cfg(feature = "testing")]
     #[test]
-    fn deliberate_bugs_are_noticed() {
+    fn deliberate_bugs_are_detected() {
         use smalti_base::{Mutant, assert_noticed};
         let noticed_by: [smalti_base::MutantTest<Config>; 1] =
             [(Mutant::BackupLostInSnapshot, all_put_the_same_back)];

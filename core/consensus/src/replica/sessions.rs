@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_has_one_session_and_ends_those_of_other_runs_of_its_peer() {
+    fn opening_a_session_ends_those_of_the_peers_other_runs() {
         let mut sessions = Sessions::default();
         assert_eq!(sessions.open(id(2), owner(1, 1, 1), 9), Some(id(2)));
         assert_eq!(sessions.open(id(3), owner(2, 1, 1), 9), Some(id(3)));
@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn above_the_limit_the_session_unused_for_longest_ends() {
+    fn least_recently_used_session_is_evicted() {
         let mut sessions = Sessions::default();
         for index in 2..5 {
             sessions.open(id(index), owner(index as u8, 0, 0), 3);
@@ -486,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clone_of_the_table_is_not_moved_by_what_follows() {
+    fn table_clone_is_unaffected_by_later_changes() {
         let mut sessions = Sessions::default();
         sessions.open(ID, owner(1, 1, 0), 9);
         push(&mut sessions, ID, 4);
@@ -511,7 +511,7 @@ mod tests {
     }
 
     #[test]
-    fn together_the_outputs_of_all_sessions_are_bounded() {
+    fn total_output_size_is_bounded() {
         let mut sessions = Sessions::default();
         let large = Step::Push(vec![Some(vec![0; 1 << 20])]);
         for peer in 0..100_u8 {
@@ -623,7 +623,7 @@ mod tests {
         }
 
         #[test]
-        fn equal_tables_are_equal_bytes(
+        fn table_encoding_is_canonical(
             all in prop::collection::vec(steps(), 0..6),
             bytes_max in 0..500u64,
             more in steps(),
@@ -673,7 +673,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_that_cannot_have_come_about_are_refused() {
+    fn inconsistent_tables_are_rejected() {
         let stored = |index| Stored {
             index: Index(index),
             output: None,

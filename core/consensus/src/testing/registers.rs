@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn outputs_are_the_values_before() {
+    fn output_is_previous_value() {
         let mut registers = Registers::new(RULES);
         assert_eq!(apply(&mut registers, 2, 1, Operation::Put(5)), 0);
         assert_eq!(apply(&mut registers, 3, 2, Operation::Swap(4, 9)), 5);
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_brings_the_same_state() {
+    fn snapshot_restores_same_state() {
         let mut registers = Registers::new(RULES);
         apply(&mut registers, 2, 1, Operation::Append(5));
         let chunks = registers.freeze().chunks(1_000).unwrap();
@@ -273,14 +273,14 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "is applied a second time")]
-    fn a_command_that_is_applied_twice_is_found() {
+    fn detects_command_applied_twice() {
         let mut registers = Registers::new(RULES);
         apply(&mut registers, 2, 1, Operation::Put(5));
         apply(&mut registers, 3, 1, Operation::Put(5));
     }
 
     #[test]
-    fn what_comes_again_changes_nothing_where_clients_are_not_honest() {
+    fn repeated_command_is_ignored_with_dishonest_clients() {
         let mut registers = Registers::new(Rules {
             is_honest: false,
             ..RULES

@@ -93,7 +93,7 @@ fn seal(of: u8, into: u8, index: u64) -> Seal {
 }
 
 #[test]
-fn the_same_is_committed_everywhere() {
+fn same_entry_can_be_reported_as_committed_twice() {
     let mut agreed = agreed();
     assert!(commit(&mut agreed, &entry(3, 2, Payload::Blank)));
     assert!(!commit(&mut agreed, &entry(3, 2, Payload::Blank)));
@@ -102,7 +102,7 @@ fn the_same_is_committed_everywhere() {
 
 #[test]
 #[should_panic(expected = "state machine safety")]
-fn other_entries_at_a_committed_place_are_found() {
+fn detects_different_entries_at_committed_index() {
     let mut agreed = agreed();
     commit(&mut agreed, &entry(3, 2, Payload::Blank));
     commit(&mut agreed, &entry(3, 2, Payload::SnapshotPoint));
@@ -110,7 +110,7 @@ fn other_entries_at_a_committed_place_are_found() {
 
 #[test]
 #[should_panic(expected = "election safety")]
-fn two_leaders_of_a_term_are_found() {
+fn detects_two_leaders_in_one_term() {
     let mut agreed = agreed();
     agreed.leads(Term(2), member(1), 0);
     agreed.leads(Term(3), member(2), 0);
@@ -119,14 +119,14 @@ fn two_leaders_of_a_term_are_found() {
 
 #[test]
 #[should_panic(expected = "election safety")]
-fn a_leader_that_leads_again_after_a_restart_is_found() {
+fn detects_leader_resuming_term_after_restart() {
     let mut agreed = agreed();
     agreed.leads(Term(2), member(1), 0);
     agreed.leads(Term(2), member(1), 1);
 }
 
 #[test]
-fn logs_may_differ_until_they_have_an_entry_of_one_term() {
+fn logs_may_differ_at_entries_of_different_terms() {
     let mut agreed = agreed();
     let (blank, point) = (
         entry(3, 2, Payload::Blank),
@@ -140,7 +140,7 @@ fn logs_may_differ_until_they_have_an_entry_of_one_term() {
 
 #[test]
 #[should_panic(expected = "log matching")]
-fn another_entry_of_the_same_index_and_term_is_found() {
+fn detects_different_entries_with_same_index_and_term() {
     let mut agreed = agreed();
     agreed.appends(member(1), &entry(3, 2, Payload::Blank), None);
     agreed.appends(member(2), &entry(3, 2, Payload::SnapshotPoint), None);
@@ -148,7 +148,7 @@ fn another_entry_of_the_same_index_and_term_is_found() {
 
 #[test]
 #[should_panic(expected = "log matching")]
-fn another_entry_before_the_same_one_is_found() {
+fn detects_different_predecessors_of_same_entry() {
     let mut agreed = agreed();
     agreed.appends(member(1), &entry(3, 2, Payload::Blank), Some(Term(2)));
     agreed.appends(member(2), &entry(3, 2, Payload::Blank), Some(Term(1)));
@@ -156,7 +156,7 @@ fn another_entry_before_the_same_one_is_found() {
 
 #[test]
 #[should_panic(expected = "leader completeness")]
-fn a_leader_without_a_committed_entry_is_found() {
+fn detects_leader_missing_committed_entry() {
     let mut agreed = agreed();
     let committed = entry(1, 2, Payload::Blank);
     commit(&mut agreed, &committed);
@@ -168,7 +168,7 @@ fn a_leader_without_a_committed_entry_is_found() {
 
 #[test]
 #[should_panic(expected = "votes in term 2 for")]
-fn two_votes_in_a_term_are_found() {
+fn detects_two_votes_in_one_term() {
     let mut agreed = agreed();
     agreed.votes(Term(2), member(1), member(2), 0);
     agreed.votes(Term(2), member(1), member(2), 1);
@@ -187,27 +187,27 @@ fn voters_change_through_a_joint_configuration() {
 
 #[test]
 #[should_panic(expected = "joint consensus: at 2")]
-fn a_change_without_a_joint_configuration_is_found() {
+fn detects_change_without_joint_configuration() {
     let [old, _, new] = change(&[1, 2, 3], &[1, 2, 4]);
     configure(&[old, new], &Gone::default());
 }
 
 #[test]
 #[should_panic(expected = "joint consensus: at 3")]
-fn a_joint_configuration_that_leads_elsewhere_is_found() {
+fn detects_wrong_successor_of_joint_configuration() {
     let [old, joint, _] = change(&[1, 2, 3], &[1, 2, 4]);
     configure(&[old, joint, configuration(&[1, 2, 5])], &Gone::default());
 }
 
 #[test]
 #[should_panic(expected = "3 voters become 2")]
-fn a_demotion_to_two_is_found() {
+fn detects_demotion_to_two_voters() {
     configure(&change(&[1, 2, 3], &[1, 2]), &Gone::default());
 }
 
 #[test]
 #[should_panic(expected = "state diverged")]
-fn states_that_differ_are_found() {
+fn detects_diverged_states() {
     let mut agreed = agreed();
     agreed.applied(member(1), Index(7), 5);
     agreed.applied(member(2), Index(8), 6);
@@ -216,7 +216,7 @@ fn states_that_differ_are_found() {
 
 #[test]
 #[should_panic(expected = "others have applied it as")]
-fn a_command_at_two_places_is_found() {
+fn detects_command_applied_at_two_indexes() {
     let mut agreed = agreed();
     agreed.effect(member(1), &effect(2));
     agreed.effect(member(2), &effect(2));
@@ -225,7 +225,7 @@ fn a_command_at_two_places_is_found() {
 
 #[test]
 #[should_panic(expected = "after Seal")]
-fn a_command_behind_a_seal_is_found() {
+fn detects_command_applied_after_seal() {
     let mut agreed = agreed();
     agreed.merging.seal(seal(1, 2, 1));
     commit(&mut agreed, &entry(2, 1, Payload::Blank));
@@ -233,7 +233,7 @@ fn a_command_behind_a_seal_is_found() {
 }
 
 #[test]
-fn a_generation_that_was_reopened_goes_on() {
+fn reopened_generation_applies_commands() {
     let mut agreed = agreed();
     agreed.merging.seal(seal(1, 2, 1));
     assert!(agreed.merging.sealed().is_some());
@@ -244,7 +244,7 @@ fn a_generation_that_was_reopened_goes_on() {
 }
 
 #[test]
-fn a_seal_that_is_applied_late_does_not_count_what_came_after_its_reopening() {
+fn late_seal_ignores_commands_after_reopening() {
     let mut agreed = agreed();
     agreed.merging.seal(seal(1, 2, 1));
     commit(&mut agreed, &entry(2, 1, Payload::Reopened { seal: at(1) }));
@@ -254,7 +254,7 @@ fn a_seal_that_is_applied_late_does_not_count_what_came_after_its_reopening() {
 
 #[test]
 #[should_panic(expected = "has applied 9 commands")]
-fn more_commands_than_a_seal_counts_are_found() {
+fn detects_seal_that_counts_too_few_commands() {
     let mut agreed = agreed();
     agreed.merging.has_seen(9);
     agreed.merging.seal(seal(1, 2, 1));
@@ -262,7 +262,7 @@ fn more_commands_than_a_seal_counts_are_found() {
 
 #[test]
 #[should_panic(expected = "form a cycle")]
-fn generations_that_end_for_each_other_are_found() {
+fn detects_cycle_of_seals() {
     let mut ledger = Ledger::default();
     for (of, into) in [(1, 2), (2, 3), (3, 1)] {
         let seal = seal(of, into, 1);
@@ -293,12 +293,12 @@ fn lifted_seal_that_a_lagging_member_applies_forms_no_cycle() {
 
 #[test]
 #[should_panic(expected = "form a cycle")]
-fn cycle_after_a_lifted_seal_is_found() {
+fn detects_cycle_after_lifted_seal() {
     ledger_with_a_lifted_seal(2);
 }
 
 #[test]
-fn a_read_has_to_show_what_was_acknowledged_before_it() {
+fn acknowledgement_raises_read_floor() {
     let mut ledger = Ledger::default();
     ledger.agreed(generation(1)).effect(member(1), &effect(2));
     let before = ledger.floor();
@@ -308,7 +308,7 @@ fn a_read_has_to_show_what_was_acknowledged_before_it() {
 
 #[test]
 #[should_panic(expected = "but was applied as")]
-fn an_acknowledgement_of_what_was_not_applied_there_is_found() {
+fn detects_acknowledgement_at_wrong_index() {
     let mut ledger = Ledger::default();
     ledger.agreed(generation(1)).effect(member(1), &effect(2));
     acknowledge(&mut ledger, &effect(3));
@@ -316,7 +316,7 @@ fn an_acknowledgement_of_what_was_not_applied_there_is_found() {
 
 #[test]
 #[should_panic(expected = "cancelled or rejected")]
-fn a_command_that_is_applied_and_given_up_is_found() {
+fn detects_applied_command_reported_as_cancelled() {
     let mut ledger = Ledger::default();
     ledger.agreed(generation(1)).effect(member(1), &effect(2));
     ledger.ended(&Seen::new(0), &effect(2).command, &Outcome::GivenUp);
@@ -324,7 +324,7 @@ fn a_command_that_is_applied_and_given_up_is_found() {
 
 #[test]
 #[should_panic(expected = "was proved to have ended")]
-fn an_acknowledgement_in_a_generation_that_is_over_is_found() {
+fn detects_acknowledgement_in_ended_generation() {
     let mut ledger = Ledger::default();
     ledger.is_over(generation(1));
     let version = Version {

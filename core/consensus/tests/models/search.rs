@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn finds_the_shortest_way_to_a_broken_rule() {
+    fn finds_shortest_trace_to_violation() {
         let report = search(&Numbers { forbidden: 9 }, 100);
         let broken = report.broken.expect("1, 2, 4, 8, 9");
         assert_eq!(
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn says_that_it_has_reached_its_limit() {
+    fn reports_incomplete_search_at_state_limit() {
         let report = search(&Numbers { forbidden: 0 }, 3);
         assert!(!report.complete && report.stuck == 0, "{report}");
     }

@@ -296,7 +296,7 @@ fn noticed(name: &str, mutant: Option<Mutant>) -> Option<String> {
 }
 
 #[test]
-fn scripts_notice_deliberate_bugs() {
+fn scripts_detect_deliberate_bugs() {
     let mut missed = Vec::new();
     for (mutant, name) in CAUGHT {
         assert_eq!(noticed(name, None), None, "{name} without a bug");

@@ -99,7 +99,7 @@ impl Run {
 }
 
 #[test]
-fn all_members_go_on_after_any_trouble() {
+fn all_members_make_progress_after_random_faults() {
     for seed in 0..RUNS {
         let mut run = Run {
             cluster: Interpreter::new(Config::default()),

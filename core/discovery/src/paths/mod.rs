@@ -548,7 +548,7 @@ mod tests {
     }
 
     #[test]
-    fn packets_go_through_the_relay_until_there_is_a_straight_way_and_again_when_it_is_gone() {
+    fn packets_use_the_relay_unless_a_direct_path_works() {
         let mut world = World::new();
         assert_eq!(world.send(true), (true, at(RELAY)));
         world.pass(Duration::from_millis(50), true);
@@ -562,7 +562,7 @@ mod tests {
     }
 
     #[test]
-    fn a_way_lives_as_long_as_anything_comes_by_it() {
+    fn path_expires_only_without_traffic() {
         let mut world = World::new();
         for _ in 0..100 {
             world.pass(Duration::from_secs(5), true);
@@ -587,7 +587,7 @@ mod tests {
     }
 
     #[test]
-    fn a_relay_serves_nobody_but_the_two_ends() {
+    fn relay_serves_only_the_two_ends() {
         let mut world = World::new();
         let (now, mut none) = (world.now, Vec::new());
         let packet = |route| [&header(DATA, route)[..], &[0x40; 100]].concat();
@@ -604,7 +604,7 @@ mod tests {
     }
 
     #[test]
-    fn a_relay_goes_on_for_a_node_that_has_moved() {
+    fn relay_follows_an_address_change() {
         let mut world = World::new();
         let (now, elsewhere) = (world.now, "203.0.113.9:9");
         world.relay.moved(at(A), at(elsewhere));
@@ -622,7 +622,7 @@ mod tests {
     }
 
     #[test]
-    fn one_client_at_full_speed_takes_nothing_from_another() {
+    fn rate_limit_isolates_clients() {
         let mut world = World::new();
         let (mut now, mut none) = (world.now, Vec::new());
         let packet = |route| [&header(DATA, route)[..], &[0x40; 1_200]].concat();
@@ -647,7 +647,7 @@ mod tests {
     }
 
     #[test]
-    fn forged_and_copied_probes_move_nothing() {
+    fn forged_and_replayed_probes_are_ignored() {
         let mut world = World::new();
         let now = world.now;
         let due = world.ends[0].0.due(now, || 5);

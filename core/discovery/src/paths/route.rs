@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn made_up_addresses_are_told_from_others() {
+    fn synthetic_addresses_are_distinguished_from_real_ones() {
         assert!(is_made_up(&made_up_address(0)) && is_made_up(&made_up_address(u32::MAX)));
         for real in [
             "192.0.2.1:1",

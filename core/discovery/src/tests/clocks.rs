@@ -52,7 +52,7 @@ fn stays(net: &mut Net, case: &str) {
 }
 
 #[test]
-fn catalogs_are_whole_while_clocks_are_ahead_and_once_they_are_set_right() {
+fn catalogs_converge_before_and_after_clocks_are_corrected() {
     let one = 3;
     let restarts = [
         None,
@@ -91,7 +91,7 @@ fn catalogs_are_whole_while_clocks_are_ahead_and_once_they_are_set_right() {
 }
 
 #[test]
-fn a_clock_that_jumps_back_and_forth_makes_nobody_come_or_go() {
+fn clock_jumps_do_not_change_membership() {
     let mut net = Net::new(1, SIZE);
     for index in 0..SIZE {
         start(&mut net, index, Duration::ZERO, "before");
@@ -113,7 +113,7 @@ fn a_clock_that_jumps_back_and_forth_makes_nobody_come_or_go() {
 }
 
 #[test]
-fn a_node_that_restarts_under_ever_earlier_clocks_is_heard_each_time() {
+fn restarts_with_ever_earlier_clocks_are_discovered() {
     let mut net = Net::new(2, SIZE);
     for index in 0..SIZE {
         start(&mut net, index, Duration::ZERO, "first");
@@ -135,7 +135,7 @@ fn a_node_that_restarts_under_ever_earlier_clocks_is_heard_each_time() {
 }
 
 #[test]
-fn what_a_node_said_before_it_left_does_not_bring_it_back() {
+fn replayed_entry_does_not_resurrect_a_departed_node() {
     let mut net = Net::new(3, SIZE);
     for index in 0..SIZE {
         start(

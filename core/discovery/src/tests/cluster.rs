@@ -47,7 +47,7 @@ fn nodes_that_start_together_find_each_other() {
 }
 
 #[test]
-fn a_change_reaches_everyone_at_once() {
+fn change_reaches_all_nodes_within_a_second() {
     let mut net = converged(1, 32);
     net.run(secs(20));
     let at = net.now;
@@ -59,7 +59,7 @@ fn a_change_reaches_everyone_at_once() {
 }
 
 #[test]
-fn a_node_that_leaves_is_gone_at_once() {
+fn departure_reaches_all_nodes_within_a_second() {
     let mut net = converged(2, 16);
     net.run(secs(20));
     let (left, at) = (net.ids[5], net.now);
@@ -78,7 +78,7 @@ fn a_node_that_leaves_is_gone_at_once() {
 }
 
 #[test]
-fn a_node_that_crashes_is_purged_everywhere_and_does_not_come_back() {
+fn crashed_node_is_purged_everywhere_and_does_not_reappear() {
     let mut net = converged(3, 16);
     net.run(secs(20));
     net.crash(5);
@@ -102,7 +102,7 @@ fn a_node_that_crashes_is_purged_everywhere_and_does_not_come_back() {
 }
 
 #[test]
-fn the_departed_stay_departed_though_one_node_missed_it() {
+fn node_that_missed_a_departure_does_not_resurrect_the_peer() {
     let mut net = converged(4, 12);
     net.run(secs(20));
     // Node 11 is partitioned while node 5 leaves.
@@ -165,7 +165,7 @@ fn a_restart_after_leaving_is_a_discovery() {
 }
 
 #[test]
-fn a_bootstrap_peer_that_comes_back_is_found_within_seconds() {
+fn restarted_bootstrap_peer_is_found_within_seconds() {
     // The peer restarts either before or long after its entry is purged.
     for (seed, away) in [(1, 10), (2, 60), (3, 200), (4, 1_000)] {
         let mut net = converged(seed, 8);
@@ -180,7 +180,7 @@ fn a_bootstrap_peer_that_comes_back_is_found_within_seconds() {
 }
 
 #[test]
-fn the_halves_of_a_network_cut_in_two_become_one_again() {
+fn network_converges_after_a_partition() {
     // The partition is either shorter than `purge_after`, or so long that each side purges the
     // other.
     for (seed, cut) in [(1, 30), (2, 120), (3, 700), (4, 700)] {
@@ -201,7 +201,7 @@ fn the_halves_of_a_network_cut_in_two_become_one_again() {
 }
 
 #[test]
-fn halves_without_a_common_bootstrap_peer_remember_whom_they_lost() {
+fn partition_heals_without_a_common_bootstrap_peer() {
     let mut net = Net::new(12, 16);
     for index in 0..16 {
         let bootstrap = [0, 8]
@@ -222,7 +222,7 @@ fn halves_without_a_common_bootstrap_peer_remember_whom_they_lost() {
 }
 
 #[test]
-fn an_inserted_entry_leads_to_contact() {
+fn inserted_entry_is_dialled() {
     let entry = |net: &Net, index| {
         let network = smalti_base::id::NetworkId::from("test");
         Command::Insert(PeerEntry::new(network, net.address(index)))
@@ -245,7 +245,7 @@ fn an_inserted_entry_leads_to_contact() {
 }
 
 #[test]
-fn a_node_that_leaves_right_after_it_was_found_is_heard_to_leave() {
+fn departure_immediately_after_joining_is_delivered() {
     const MILLISECOND: Duration = Duration::from_millis(1);
     for seed in 0..600 {
         let size = 2 + seed as usize % 14;
@@ -292,7 +292,7 @@ fn two_cliques_with_full_views_find_each_other() {
 }
 
 #[test]
-fn links_that_fail_are_made_up_for() {
+fn failed_links_are_replaced() {
     let mut net = converged(8, 32);
     for round in 0..50 {
         let index = round * 7 % 32;
@@ -313,7 +313,7 @@ fn links_that_fail_are_made_up_for() {
 }
 
 #[test]
-fn crashes_of_many_leave_the_rest_connected() {
+fn overlay_stays_connected_after_mass_crashes() {
     for seed in 0..5 {
         let mut net = converged(seed, 40);
         net.run(secs(30));
@@ -330,7 +330,7 @@ fn crashes_of_many_leave_the_rest_connected() {
 }
 
 #[test]
-fn two_live_nodes_with_one_key_are_reported_and_make_no_storm() {
+fn duplicate_key_is_reported_without_an_announcement_storm() {
     let mut net = Net::new(9, 4);
     for index in 0..3 {
         net.start(index, (index > 0).then_some(0));
@@ -375,7 +375,7 @@ fn same_seed_same_run() {
 }
 
 #[test]
-fn an_announcement_costs_a_node_no_more_than_three_times_its_size_and_fan_out() {
+fn announcement_cost_is_bounded_by_size_and_fan_out() {
     let mut net = converged(10, 150);
     net.check = false;
     net.run(secs(20));
@@ -402,7 +402,7 @@ fn an_announcement_costs_a_node_no_more_than_three_times_its_size_and_fan_out() 
 }
 
 #[test]
-fn periodic_comparison_of_catalogs_stays_cheap() {
+fn anti_entropy_traffic_is_bounded() {
     let mut net = converged(11, 100);
     net.check = false;
     net.run(secs(20));
@@ -414,7 +414,7 @@ fn periodic_comparison_of_catalogs_stays_cheap() {
 }
 
 #[test]
-fn any_churn_ends_in_agreement() {
+fn catalogs_converge_after_random_churn() {
     use rand::{RngExt, SeedableRng};
     for seed in 0..12 {
         let size = 4 + 2 * seed as usize;

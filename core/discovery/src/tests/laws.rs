@@ -49,7 +49,7 @@ pub(super) fn entry(
 }
 
 #[test]
-fn a_peer_takes_one_place_however_its_entries_age() {
+fn peer_has_one_expiry_index_item_regardless_of_ages() {
     let mut records = records(Instant::ZERO);
     // Every second renewal arrives with a much higher age than the previous one.
     for sequence in 0..100 {
@@ -125,7 +125,7 @@ proptest! {
     }
 
     #[test]
-    fn merging_only_goes_up(entries in proptest::collection::vec(any_entry(), 0..24)) {
+    fn merging_is_monotonic(entries in proptest::collection::vec(any_entry(), 0..24)) {
         let mut records = records(Instant::ZERO);
         for entry in entries {
             let before = records.catalog().record(entry.id()).map(|record| record.entry.clone());
@@ -137,7 +137,7 @@ proptest! {
     }
 
     #[test]
-    fn no_order_of_merges_brings_the_departed_back(
+    fn no_merge_order_resurrects_a_departed_peer(
         entries in proptest::collection::vec(any_entry(), 0..24),
         sequence in 3..6u64,
     ) {
@@ -153,7 +153,7 @@ proptest! {
     }
 
     #[test]
-    fn sums_are_those_of_the_records_after_any_changes(
+    fn fingerprints_match_the_records_after_any_changes(
         changes in proptest::collection::vec((any_entry(), any::<bool>()), 0..40)
     ) {
         let mut records = records(Instant::ZERO);
@@ -169,7 +169,7 @@ proptest! {
 }
 
 #[test]
-fn entries_are_refused_by_the_rules() {
+fn stale_and_foreign_entries_are_rejected() {
     let minute = Instant::ZERO + Duration::from_secs(60);
     let year = 365 * 24 * 60 * 60 * 1_000_000;
     let mut foreign = PeerEntry::clone(&entry(1, 0, 0, 0, false));
@@ -203,7 +203,7 @@ fn entries_are_refused_by_the_rules() {
 }
 
 #[test]
-fn ages_add_up_from_node_to_node_and_end_alike() {
+fn ages_accumulate_across_hops() {
     let entry = entry(1, 0, 0, 0, false);
     let at = |secs: u64| Instant::ZERO + Duration::from_secs(secs);
     let (mut first, mut second) = (records(Instant::ZERO), records(Instant::ZERO));
@@ -220,7 +220,7 @@ fn ages_add_up_from_node_to_node_and_end_alike() {
 }
 
 #[test]
-fn what_was_purged_comes_back_only_newer() {
+fn purged_peer_returns_only_with_a_newer_entry() {
     let mut records = records(Instant::ZERO);
     let old = entry(1, 0, 5, 0, false);
     records.accept(Instant::ZERO, old.clone(), 0).unwrap();
@@ -244,7 +244,7 @@ fn what_was_purged_comes_back_only_newer() {
 }
 
 #[test]
-fn a_later_run_is_known_after_a_purge_by_its_age_whatever_its_version() {
+fn later_incarnation_is_recognized_by_age_after_a_purge() {
     let at = |secs: u64| Instant::ZERO + Duration::from_secs(secs);
     // The clock of incarnation 7 was an hour ahead, and that of incarnation 8 was correct.
     let before = entry(1, 3_600_000_000, 5, 7, false);
@@ -270,7 +270,7 @@ fn a_later_run_is_known_after_a_purge_by_its_age_whatever_its_version() {
 }
 
 #[test]
-fn renewing_an_entry_puts_off_its_purge() {
+fn renewal_postpones_the_purge() {
     let mut records = records(Instant::ZERO);
     let at = |secs: u64| Instant::ZERO + Duration::from_secs(secs);
     for round in 0..100 {

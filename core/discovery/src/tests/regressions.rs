@@ -12,7 +12,7 @@ use crate::testing::identity;
 const HOUR: Duration = Duration::from_secs(3_600);
 
 #[test]
-fn a_node_whose_clock_is_set_right_goes_on_with_its_run() {
+fn clock_correction_does_not_start_a_new_run() {
     let mut single = Single::new(Config::default());
     let before = single.machine.local().clone();
     let right = WallTime::from_micros(before.started_at().as_micros() - HOUR.as_micros() as u64);
@@ -28,7 +28,7 @@ fn a_node_whose_clock_is_set_right_goes_on_with_its_run() {
 }
 
 #[test]
-fn a_node_moves_above_an_earlier_run_however_far_ahead_its_clock_was() {
+fn node_exceeds_the_version_of_an_earlier_run_with_a_fast_clock() {
     let mut single = Single::with_neighbours(1);
     let future = single.machine.local().started_at() + HOUR * 24 * 365;
     let former = Discovery::new(
@@ -47,7 +47,7 @@ fn a_node_moves_above_an_earlier_run_however_far_ahead_its_clock_was() {
 }
 
 #[test]
-fn a_node_that_every_dial_fails_at_once_does_not_dial_without_pause() {
+fn immediate_dial_failures_do_not_cause_a_busy_loop() {
     let mut single = Single::new(Config::default());
     // Feed the entries of peers that are no longer running.
     for index in 0..40 {

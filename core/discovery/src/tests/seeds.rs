@@ -7,14 +7,14 @@ use super::laws::entry;
 use super::single::{Single, peer};
 
 #[test]
-fn bootstrap_peers_are_dialled_again_until_they_are_there() {
+fn bootstrap_peer_is_redialled_until_it_responds() {
     let config = Config::builder().with_bootstrap(peer(1)).build().unwrap();
     let mut single = Single::new(config);
     assert_is_dialled_on_and_on(&mut single, 1);
 }
 
 #[test]
-fn a_bootstrap_peer_that_was_there_and_is_lost_is_dialled_on_and_on() {
+fn lost_bootstrap_peer_is_redialled_indefinitely() {
     for takes_leave in [false, true] {
         let config = Config::builder().with_bootstrap(peer(1)).build().unwrap();
         let mut single = Single::new(config);
@@ -37,7 +37,7 @@ fn a_bootstrap_peer_that_was_there_and_is_lost_is_dialled_on_and_on() {
 }
 
 #[test]
-fn a_bootstrap_peer_of_which_nothing_is_heard_any_more_is_dialled_before_it_is_purged() {
+fn unresponsive_bootstrap_peer_is_dialled_before_it_is_purged() {
     let config = Config::builder().with_bootstrap(peer(1)).build().unwrap();
     let mut single = Single::new(config);
     // Fill the active view, so that the node has no other reason to dial.
@@ -52,7 +52,7 @@ fn a_bootstrap_peer_of_which_nothing_is_heard_any_more_is_dialled_before_it_is_p
 }
 
 #[test]
-fn peers_of_the_last_run_are_dialled_until_they_are_heard_of() {
+fn remembered_peers_are_dialled_until_they_are_discovered() {
     for heard_of in [1, 2] {
         let config = Config {
             remembered: vec![peer(1), peer(2)],
@@ -70,7 +70,7 @@ fn peers_of_the_last_run_are_dialled_until_they_are_heard_of() {
 }
 
 #[test]
-fn a_bootstrap_peer_without_an_id_is_whoever_answers() {
+fn bootstrap_peer_without_an_id_accepts_any_responder() {
     let at: BootstrapPeer = "seed:4433".parse().unwrap();
     let stand_in = at.stand_in();
     let config = Config::builder().with_bootstrap(at).build().unwrap();

@@ -116,7 +116,7 @@ fn spread(outputs: &[Output]) -> (Vec<PeerId>, Vec<PeerId>) {
 }
 
 #[test]
-fn a_full_view_refuses_only_who_merely_has_room() {
+fn full_view_rejects_only_low_priority_requests() {
     for (priority, expected) in [
         (Priority::Low, false),
         (Priority::High, true),
@@ -143,7 +143,7 @@ fn a_full_view_refuses_only_who_merely_has_room() {
 }
 
 #[test]
-fn a_walk_goes_on_until_it_ends_and_then_the_joiner_is_dialled() {
+fn join_walk_is_forwarded_and_its_last_hop_dials_the_joiner() {
     let mut single = Single::with_neighbours(3);
     let joiner = peer(9);
     let walk = |ttl| Message::ForwardJoin {
@@ -163,7 +163,7 @@ fn a_walk_goes_on_until_it_ends_and_then_the_joiner_is_dialled() {
 }
 
 #[test]
-fn a_shuffle_walks_on_and_its_answer_goes_back_along_the_path() {
+fn shuffle_is_forwarded_and_its_reply_follows_the_reverse_path() {
     let mut single = Single::with_neighbours(2);
     let (left, right) = (peer(0).id, peer(1).id);
     let peers = vec![peer(7), peer(8)];
@@ -211,7 +211,7 @@ fn a_shuffle_walks_on_and_its_answer_goes_back_along_the_path() {
 }
 
 #[test]
-fn a_link_that_comes_to_nothing_is_given_up() {
+fn link_without_a_neighbour_request_times_out() {
     let mut single = Single::new(Config::default());
     single.input(Input::Connected(peer(1).id));
     let closed = single.advance(Duration::from_secs(11));
@@ -224,7 +224,7 @@ fn a_link_that_comes_to_nothing_is_given_up() {
 }
 
 #[test]
-fn entries_are_pushed_on_the_tree_and_announced_beside_it() {
+fn entries_are_pushed_on_tree_links_and_announced_on_others() {
     let mut single = Single::with_neighbours(3);
     let ids: Vec<_> = (0..3).map(|index| peer(index).id).collect();
     let news = |sequence| entry(9, 0, sequence, 0, false);
@@ -255,7 +255,7 @@ fn entries_are_pushed_on_the_tree_and_announced_beside_it() {
 }
 
 #[test]
-fn what_is_announced_and_does_not_come_is_asked_for() {
+fn missing_announced_entry_is_grafted() {
     let mut single = Single::with_neighbours(3);
     let missing = entry(9, 0, 3, 0, false);
     let id = EntryId {
@@ -292,7 +292,7 @@ fn what_is_announced_and_does_not_come_is_asked_for() {
 }
 
 #[test]
-fn who_sends_something_old_is_told_the_new() {
+fn sender_of_an_outdated_entry_receives_the_current_one() {
     let mut single = Single::with_neighbours(2);
     single.gossip(0, entry(9, 0, 5, 0, false));
     let outputs = single.gossip(1, entry(9, 0, 4, 0, false));
@@ -335,7 +335,7 @@ fn announcements_are_spread_around_their_interval() {
 }
 
 #[test]
-fn changes_in_quick_succession_are_announced_together() {
+fn rapid_changes_are_coalesced() {
     let mut single = Single::with_neighbours(1);
     let mut pushed = 0;
     for index in 0..100 {
@@ -357,7 +357,7 @@ fn changes_in_quick_succession_are_announced_together() {
 }
 
 #[test]
-fn changes_of_the_own_entry_do_what_they_say() {
+fn local_changes_are_applied_idempotently() {
     let mut single = Single::new(Config::default());
     let class = |name: &str| UniqueId::from(name);
     let tickets = |name: &str| {
@@ -412,7 +412,7 @@ fn changes_of_the_own_entry_do_what_they_say() {
 }
 
 #[test]
-fn leaving_says_so_to_all_before_anything_closes() {
+fn leave_message_is_sent_before_links_close() {
     let mut single = Single::with_neighbours(3);
     let command = Command::Leave;
     let outputs = single.input(Input::Request {
@@ -448,7 +448,7 @@ fn leaving_says_so_to_all_before_anything_closes() {
 }
 
 #[test]
-fn far_peers_are_hidden_until_they_come_near() {
+fn peers_are_hidden_while_they_exceed_max_rtt() {
     let limit = Duration::from_millis(100);
     let mut single = Single::new(Config::builder().with_max_rtt(limit).build().unwrap());
     single
@@ -473,7 +473,7 @@ fn far_peers_are_hidden_until_they_come_near() {
 }
 
 #[test]
-fn entries_by_hand_stay_here_and_yield_to_signed_ones() {
+fn unsigned_entries_stay_local_and_yield_to_signed_ones() {
     let mut single = Single::with_neighbours(2);
     let by_hand = PeerEntry::new(NetworkId::from("test"), peer(9)).with_tags([Tag::from("mine")]);
     assert_eq!(single.request(Command::Insert(by_hand.clone())), Ok(()));
@@ -527,7 +527,7 @@ fn entries_by_hand_stay_here_and_yield_to_signed_ones() {
 }
 
 #[test]
-fn requests_about_oneself_are_refused() {
+fn requests_that_target_the_local_node_are_rejected() {
     let mut single = Single::new(Config::default());
     let local = single.machine.local().address();
     for command in [
@@ -540,7 +540,7 @@ fn requests_about_oneself_are_refused() {
 }
 
 #[test]
-fn a_session_that_fails_is_reported_to_who_asked() {
+fn failed_session_is_reported_to_the_requester() {
     let mut single = Single::new(Config::default());
     let command = Command::SyncWith(peer(1));
     let outputs = single.input(Input::Request {
@@ -573,7 +573,7 @@ fn behind(outputs: &[Output]) -> Vec<(usize, Duration)> {
 }
 
 #[test]
-fn a_node_whose_clock_is_behind_all_others_says_so_once_a_minute() {
+fn slow_clock_is_reported_once_a_minute() {
     let mut single = Single::new(Config::default());
     single.neighbour(0, Priority::Low);
     let mut reports = Vec::new();
@@ -592,7 +592,7 @@ fn a_node_whose_clock_is_behind_all_others_says_so_once_a_minute() {
 }
 
 #[test]
-fn peers_whose_clocks_are_ahead_of_most_do_not_make_a_node_doubt_its_own() {
+fn minority_of_fast_clocks_is_not_reported() {
     let mut single = Single::with_neighbours(3);
     for second in 0..30 {
         for index in 0..3 {
@@ -604,7 +604,7 @@ fn peers_whose_clocks_are_ahead_of_most_do_not_make_a_node_doubt_its_own() {
 }
 
 #[test]
-fn what_was_ahead_before_the_clock_was_set_does_not_count() {
+fn setting_the_clock_resets_skew_detection() {
     let mut single = Single::new(Config::default());
     single.neighbour(0, Priority::Low);
     let ahead = |second: u64| entry(1, (second + 100) * 1_000_000, 0, 0, false);
@@ -618,7 +618,7 @@ fn what_was_ahead_before_the_clock_was_set_does_not_count() {
 }
 
 #[test]
-fn inputs_out_of_place_change_nothing() {
+fn unexpected_inputs_are_ignored() {
     let mut single = Single::with_neighbours(2);
     let stranger = peer(7);
     for message in [
@@ -673,7 +673,7 @@ fn inputs_out_of_place_change_nothing() {
 }
 
 #[test]
-fn a_neighbour_that_was_lost_is_looked_for_until_it_is_heard_of() {
+fn lost_neighbour_is_redialled_until_it_renews_its_entry() {
     // The active view is full, so the node has no other reason to dial.
     let mut single = Single::with_neighbours(5);
     single.input(Input::Disconnected(peer(0).id));

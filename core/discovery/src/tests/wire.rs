@@ -154,7 +154,7 @@ fn ten_differences_among_a_thousand_cost_less_than_40_kb() {
 }
 
 #[test]
-fn catalogs_that_agree_are_found_to_for_200_bytes() {
+fn equal_catalogs_sync_in_under_200_bytes() {
     let all = entries(0..1_000, 0);
     let mut pair = Pair::new(&all, &all);
     assert!(pair.sync().failure.is_none());
@@ -163,7 +163,7 @@ fn catalogs_that_agree_are_found_to_for_200_bytes() {
 }
 
 #[test]
-fn a_joiner_gets_everything_for_little_more_than_its_size() {
+fn initial_sync_has_little_overhead() {
     let all = entries(0..1_000, 0);
     let size: usize = all.iter().map(VerifiedEntry::wire_len).sum();
     for (left, right) in [(&[][..], &all[..]), (&all[..], &[][..])] {
@@ -191,7 +191,7 @@ fn all_sorted(entries: &[VerifiedEntry]) -> Vec<VerifiedEntry> {
 }
 
 #[test]
-fn a_session_counts_what_broadcasts_have_missed() {
+fn new_entries_do_not_count_as_missed_broadcasts() {
     let mut pair = Pair::new(&entries(0..4, 0), &entries(0..8, 0));
     pair.records[0].set_wall(
         Instant::ZERO,
@@ -206,7 +206,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn any_two_catalogs_come_to_their_join(
+    fn any_two_catalogs_converge_to_their_join(
         common in 0..120u64,
         left in proptest::collection::vec((0..200u64, 0..3u64, 0..2u8, any::<bool>()), 0..40),
         right in proptest::collection::vec((0..200u64, 0..3u64, 0..2u8, any::<bool>()), 0..40),
@@ -231,7 +231,7 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_are_no_reason_to_panic(
+    fn decoding_arbitrary_bytes_does_not_panic(
         bytes in proptest::collection::vec(any::<u8>(), 0..300)
     ) {
         let records = records(Instant::ZERO);
@@ -243,7 +243,7 @@ proptest! {
     }
 
     #[test]
-    fn messages_with_a_changed_byte_are_no_reason_to_panic(
+    fn decoding_corrupted_messages_does_not_panic(
         which in any::<prop::sample::Index>(),
         position in any::<prop::sample::Index>(),
         value in any::<u8>(),
@@ -257,7 +257,7 @@ proptest! {
     }
 
     #[test]
-    fn a_peer_that_says_anything_in_a_session_is_answered_or_closed(
+    fn arbitrary_queries_get_a_response_or_close_the_session(
         ranges in proptest::collection::vec((any::<[u8; 32]>(), 0..=64u8, 0..3u8, 0..20u32), 0..6)
     ) {
         let mut pair = Pair::new(&entries(0..50, 0), &[]);
@@ -288,7 +288,7 @@ proptest! {
 }
 
 #[test]
-fn ranges_that_overlap_break_the_protocol() {
+fn overlapping_ranges_are_a_protocol_violation() {
     let mut pair = Pair::new(&entries(0..50, 0), &[]);
     pair.with(0, |sessions, ctx| {
         sessions.opened(ctx, IDS[1], PeerId::from_bytes([2; 32]));
@@ -314,7 +314,7 @@ fn ranges_that_overlap_break_the_protocol() {
 }
 
 #[test]
-fn a_turn_that_is_about_more_peers_than_there_may_be_breaks_the_protocol() {
+fn turn_that_exceeds_the_peer_limit_is_a_protocol_violation() {
     type Ask = fn(Range) -> Question;
     let kinds: [Ask; 2] = [
         |range| {
@@ -362,7 +362,7 @@ fn a_turn_that_is_about_more_peers_than_there_may_be_breaks_the_protocol() {
 }
 
 #[test]
-fn one_peer_does_not_take_the_sessions_of_all() {
+fn one_peer_cannot_exhaust_incoming_sessions() {
     let mut pair = Pair::new(&[], &[]);
     let open = |pair: &mut Pair, number, peer| {
         let (id, peer) = (SessionId::Incoming(number), PeerId::from_bytes([peer; 32]));
@@ -376,7 +376,7 @@ fn one_peer_does_not_take_the_sessions_of_all() {
 }
 
 #[test]
-fn a_silent_peer_does_not_keep_a_session() {
+fn session_with_an_unresponsive_peer_times_out() {
     let mut pair = Pair::new(&[], &[]);
     let peer = PeerAddr::new(PeerId::from_bytes([1; 32]), []);
     pair.with(0, |sessions, ctx| {

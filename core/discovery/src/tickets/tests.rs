@@ -150,7 +150,7 @@ impl Case {
 }
 
 #[test]
-fn a_ticket_lets_in_until_it_expires() {
+fn ticket_admits_until_it_expires() {
     let mut case = Case::new();
     case.input(wants(marks(100)));
     assert_eq!((case.asked(), case.decided()), (1, vec![]));
@@ -168,7 +168,7 @@ fn a_ticket_lets_in_until_it_expires() {
 }
 
 #[test]
-fn a_renewal_disconnects_nobody_and_one_that_is_late_lets_in_again() {
+fn timely_renewal_preserves_admission_and_late_renewal_restores_it() {
     let mut case = Case::new();
     case.input(wants(marks(100)));
     case.input(shows(100));
@@ -196,7 +196,7 @@ fn a_renewal_disconnects_nobody_and_one_that_is_late_lets_in_again() {
 }
 
 #[test]
-fn a_clock_that_is_set_forward_ends_what_has_expired_by_it() {
+fn forward_clock_jump_expires_admissions() {
     let mut case = Case::new();
     case.input(wants(marks(10_000)));
     case.input(shows(10_000));
@@ -206,7 +206,7 @@ fn a_clock_that_is_set_forward_ends_what_has_expired_by_it() {
 }
 
 #[test]
-fn who_was_refused_by_a_wrong_clock_is_let_in_once_it_is_right() {
+fn peer_is_admitted_after_the_clock_is_corrected() {
     let mut case = Case::new();
     case.wall = SECOND * 20_000;
     case.input(wants(marks(10_000)));
@@ -221,7 +221,7 @@ fn who_was_refused_by_a_wrong_clock_is_let_in_once_it_is_right() {
 }
 
 #[test]
-fn a_peer_that_comes_and_goes_is_not_judged_each_time() {
+fn flapping_peer_is_not_validated_each_time() {
     let mut case = Case::new();
     case.input(wants(marks(9_999)));
     case.input(shows(9_999));
@@ -239,7 +239,7 @@ fn a_peer_that_comes_and_goes_is_not_judged_each_time() {
 }
 
 #[test]
-fn strangers_are_bounded_and_the_latest_are_judged() {
+fn absent_peers_are_bounded_and_the_newest_are_retained() {
     let mut case = Case::new();
     for number in 0..5_000_u32 {
         let mut id = [0; 32];
@@ -262,7 +262,7 @@ fn strangers_are_bounded_and_the_latest_are_judged() {
 }
 
 #[test]
-fn a_holder_that_does_not_answer_is_asked_less_and_less_and_stays_undecided() {
+fn unresponsive_holder_is_retried_with_backoff_and_stays_undecided() {
     let mut case = Case::new();
     case.input(wants(marks(9_999)));
     let silence = || Input::Answered {
@@ -296,7 +296,7 @@ fn a_holder_that_does_not_answer_is_asked_less_and_less_and_stays_undecided() {
 }
 
 #[test]
-fn a_late_answer_says_nothing_of_newer_tickets_and_one_that_is_withheld_is_asked_for_again() {
+fn late_response_is_ignored_and_withheld_tickets_are_requested_again() {
     let mut case = Case::new();
     case.input(wants(marks(100)));
     let late = Input::Answered {
@@ -329,7 +329,7 @@ fn a_late_answer_says_nothing_of_newer_tickets_and_one_that_is_withheld_is_asked
 }
 
 #[test]
-fn other_keys_have_the_same_tickets_judged_anew() {
+fn key_change_revalidates_known_tickets() {
     let mut case = Case::new();
     case.input(wants(marks(100)));
     case.input(shows(100));
@@ -338,7 +338,7 @@ fn other_keys_have_the_same_tickets_judged_anew() {
 }
 
 #[test]
-fn a_peer_that_the_catalog_does_not_know_is_forgotten_after_a_while() {
+fn absent_peer_is_evicted_after_its_ttl() {
     let mut case = Case::new();
     case.input(wants(None));
     case.input(says(marks(9_999)));
@@ -382,7 +382,7 @@ proptest! {
     /// An expired ticket never admits a peer, which the state machine's invariants check. Once the
     /// peer responds again, the decision matches its latest ticket.
     #[test]
-    fn what_is_decided_is_what_the_last_ticket_says(steps in steps()) {
+    fn decision_matches_the_latest_ticket(steps in steps()) {
         let mut case = Case::new();
         let mut has = None;
         let mut second = 0;

@@ -158,13 +158,13 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_known_to_be_new_is_not_begun_again() {
+    fn a_call_that_may_have_run_is_not_started_again() {
         nothing_is_begun_twice(Outcomes::new(RUN));
     }
 
     #[cfg(feature = "testing")]
     #[test]
-    fn deliberate_bugs_are_noticed() {
+    fn deliberate_bugs_are_detected() {
         let noticed_by: [smalti_base::MutantTest<Outcomes<&'static str>>; 2] = [
             (Mutant::CallOfFormerRunBegun, nothing_is_begun_twice),
             (Mutant::KeyNotBoundToRequest, nothing_is_begun_twice),
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn outcomes_are_bounded_and_those_that_make_room_are_not_begun_again() {
+    fn outcomes_are_bounded_and_evicted_calls_are_not_started_again() {
         let mut outcomes = Outcomes::new(RUN);
         let now = |n: u32| Instant::ZERO + Duration::from_millis(u64::from(n) + 1);
         for number in 0..5_000 {

@@ -297,7 +297,7 @@ fn all_rules_hold() {
 }
 
 #[test]
-fn deliberate_bugs_are_noticed() {
+fn deliberate_bugs_are_detected() {
     assert_noticed(&RULES, |mutant| pool(Some(mutant)));
 }
 
@@ -374,7 +374,7 @@ fn latencies(seed: u64, calls_per_s: u64) -> [u64; 2] {
 }
 
 #[test]
-fn one_slow_handler_of_eight_hardly_matters() {
+fn one_slow_handler_of_eight_barely_affects_tail_latency() {
     for seed in 0..5 {
         // The rate is half the capacity of eight handlers.
         let [before, after] = latencies(seed, 6_400);

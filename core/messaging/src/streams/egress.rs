@@ -65,7 +65,7 @@ mod tests {
         /// No interval exceeds the rate by more than one burst and one write, and the full rate can
         /// be reached.
         #[test]
-        fn no_more_than_the_rate_is_sent_and_no_less_is_possible(
+        fn the_rate_is_reached_but_not_exceeded(
             rate in 1..10_000_000u64,
             pieces in prop::collection::vec((1..200_000usize, 0..100u64), 1..60),
         ) {
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_be_sent_at_once_follows_from_the_rate() {
+    fn the_burst_size_is_derived_from_the_rate() {
         assert_eq!(Egress::new(0).burst_len(), 1);
         assert_eq!(Egress::new(1_000_000).burst_len(), 50_000);
         assert_eq!(Egress::new(u64::MAX).burst_len(), (u64::MAX / 20) as usize);

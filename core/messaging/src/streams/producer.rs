@@ -724,7 +724,7 @@ mod tests {
     }
 
     #[test]
-    fn consumers_are_admitted_up_to_the_capacity_and_others_wait_and_get_the_places_in_turn() {
+    fn consumers_beyond_the_capacity_wait_and_are_admitted_in_fifo_order() {
         let mut machine = machine(Config {
             max_consumers: 2,
             max_waiting: 3,
@@ -752,7 +752,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_is_refused_when_it_cannot_get_a_place_any_more() {
+    fn a_waiting_consumer_is_refused_when_it_can_no_longer_be_admitted() {
         let mut machine = machine(Config {
             max_consumers: 1,
             ..Config::default()
@@ -779,7 +779,7 @@ mod tests {
     }
 
     #[test]
-    fn who_leaves_is_finished_and_keeps_its_place_until_then() {
+    fn a_leaving_consumer_holds_its_slot_until_it_has_finished() {
         let mut machine = machine(Config {
             max_consumers: 1,
             ..Config::default()
@@ -796,7 +796,7 @@ mod tests {
     }
 
     #[test]
-    fn different_criteria_are_bounded_and_equal_ones_are_shared() {
+    fn distinct_criteria_are_limited_and_equal_ones_are_shared() {
         let mut machine = machine(Config::default());
         let with_criteria = |id: u64, number: u64| {
             let mut input = ask(id, 1, id);
@@ -834,7 +834,7 @@ mod tests {
     }
 
     #[test]
-    fn a_consumer_that_asks_again_takes_its_own_place() {
+    fn a_resubscribing_consumer_replaces_its_subscription() {
         let mut machine = machine(Config {
             max_consumers: 1,
             ..Config::default()
@@ -854,7 +854,7 @@ mod tests {
     }
 
     #[test]
-    fn each_refusal_says_why() {
+    fn refusals_include_their_reason() {
         let mut rejected = ask(0, 1, 0);
         if let Input::Subscribe { accepted, .. } = &mut rejected {
             *accepted = false;
@@ -919,7 +919,7 @@ mod tests {
     }
 
     #[test]
-    fn who_holds_up_a_full_queue_for_the_lag_timeout_is_dropped() {
+    fn a_consumer_that_blocks_the_queue_for_the_lag_timeout_is_disconnected() {
         let mut machine = machine(Config::default());
         for (id, peer) in [(0, 1), (1, 2), (2, 3)] {
             handle(&mut machine, Instant::ZERO, ask(id, peer, 0));
@@ -949,7 +949,7 @@ mod tests {
     }
 
     #[test]
-    fn a_consumer_behind_a_slow_connection_is_waited_for_longer_but_not_for_ever() {
+    fn a_slow_connection_extends_the_lag_timeout_up_to_a_limit() {
         for (hidden, dropped_after) in [(0, 1), (5, 6), (3_600, 31)] {
             let mut machine = machine(Config::default());
             handle(&mut machine, Instant::ZERO, ask(0, 1, 0));
@@ -972,7 +972,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_dropped_while_the_queue_moves_or_where_lagging_is_allowed() {
+    fn no_consumer_is_disconnected_while_it_progresses_or_if_lagging_is_allowed() {
         let mut moving = machine(Config::default());
         handle(&mut moving, Instant::ZERO, ask(0, 1, 0));
         assert_eq!(

@@ -674,7 +674,7 @@ mod tests {
 
         /// The test also covers segments whose last message is not copied.
         #[test]
-        fn selected_segments_round_trip_and_tell_what_is_passed_over_from_what_is_missing(
+        fn selected_segments_round_trip_and_distinguish_skipped_from_missing_messages(
             first in 0..u64::MAX / 2,
             segments in prop::collection::vec(
                 (prop::collection::vec((0..9u64, 0..40usize), 1..20), any::<bool>(), 0..9u64),
@@ -734,7 +734,7 @@ mod tests {
         }
 
         #[test]
-        fn a_segment_that_is_cut_or_goes_on_is_refused(
+        fn a_truncated_or_overlong_segment_is_rejected(
             messages in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..9), 1..5),
             cut in 1..30usize,
         ) {
@@ -750,7 +750,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_fails_or_is_too_long_leaves_the_segment_whole() {
+    fn a_failed_or_oversized_message_leaves_the_segment_intact() {
         #[derive(Debug, PartialEq)]
         enum Error {
             Failed,
@@ -783,7 +783,7 @@ mod tests {
     }
 
     #[test]
-    fn gaps_are_counted_and_repetitions_refused() {
+    fn gaps_are_counted_and_duplicates_rejected() {
         let mut position = Progress::new(10);
         assert_eq!(position.advance(10, 5), Ok(0));
         assert_eq!(position.advance(18, 2), Ok(3));
@@ -799,7 +799,7 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_later_to_shared_segments_may_see_passed_over_what_was_before_it() {
+    fn a_shared_segment_may_skip_messages_before_a_late_subscription() {
         let mut out = BytesMut::new();
         let mut writer = SegmentWriter::begin_selected(&mut out, 5, WallTime::default());
         writer

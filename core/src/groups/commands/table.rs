@@ -227,7 +227,7 @@ changes! {
 }
 
 #[test]
-fn the_book_says_what_becomes_of_each_change() {
+fn schema_evolution_table_matches_behavior() {
     let page = include_str!("../../../../docs/src/types.md");
     let header = "| Change | Streams | Group commands | Collection values | Stored state |";
     let documented: Vec<Vec<&str>> = page

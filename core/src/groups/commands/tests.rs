@@ -186,7 +186,7 @@ const fn add(n: u64) -> new::Op {
 }
 
 #[test]
-fn the_schema_goes_with_commands_until_it_is_in_the_log() {
+fn commands_include_the_schema_until_it_is_in_the_log() {
     let mut machine = Erased::new(old::Machine::default());
     let command = old::Op::Add { n: 3 };
     let first = write(&machine, &command).unwrap();
@@ -207,7 +207,7 @@ fn the_schema_goes_with_commands_until_it_is_in_the_log() {
 }
 
 #[test]
-fn members_of_two_versions_come_to_the_same() {
+fn members_of_two_versions_reach_the_same_state() {
     let mut old = Erased::new(old::Machine::default());
     let mut new = Erased::new(new::Machine::default());
     meet(&new, &old);
@@ -226,7 +226,7 @@ fn members_of_two_versions_come_to_the_same() {
 }
 
 #[test]
-fn a_command_that_a_voter_would_not_understand_is_not_written() {
+fn command_that_a_voter_cannot_decode_is_not_written() {
     let old = Erased::new(old::Machine::default());
     let new = Erased::new(new::Machine::default());
     let note = Some("now".to_owned());
@@ -342,7 +342,7 @@ rules!(strict, 100);
 rules!(loose, 200);
 
 #[test]
-fn a_member_whose_type_refuses_what_others_apply_stops() {
+fn member_stops_if_its_type_rejects_an_applied_command() {
     let mut strict = Erased::new(strict::Machine::default());
     let mut loose = Erased::new(loose::Machine::default());
     let command = write(&loose, &loose::Percent(150)).unwrap();
@@ -371,7 +371,7 @@ fn a_command_that_its_own_type_refuses_is_never_written() {
 }
 
 #[test]
-fn what_is_no_schema_is_refused_by_all_whose_ever_label_it_has() {
+fn invalid_schema_is_rejected_by_all_members_regardless_of_label() {
     let old = Erased::new(old::Machine::default());
     let new = Erased::new(new::Machine::default());
     let mut command = BytesMut::new();
@@ -387,7 +387,7 @@ fn what_is_no_schema_is_refused_by_all_whose_ever_label_it_has() {
 }
 
 #[test]
-fn values_are_for_voters_that_have_said_nothing_yet_too() {
+fn values_are_checked_for_voters_without_an_announced_type() {
     let writer = Writer::of_values(TypeInfo::of::<new::Op>());
     let schema = Schema::of::<new::Op>();
     let value = wire::encode(&new::Op::AddMany(vec![1])).unwrap();
@@ -406,7 +406,7 @@ fn values_are_for_voters_that_have_said_nothing_yet_too() {
 }
 
 #[test]
-fn a_member_that_cannot_read_a_committed_command_stops_and_others_go_on() {
+fn only_the_member_that_cannot_decode_a_committed_command_stops() {
     let mut old = Erased::new(old::Machine::default());
     let mut new = Erased::new(new::Machine::default());
     let command = write(&new, &new::Op::AddMany(vec![1, 2])).unwrap();
@@ -420,7 +420,7 @@ fn a_member_that_cannot_read_a_committed_command_stops_and_others_go_on() {
 }
 
 #[test]
-fn a_snapshot_brings_the_state_and_the_schemas_to_another_version() {
+fn snapshot_transfers_state_and_schemas_between_versions() {
     let mut old = Erased::new(old::Machine::default());
     let command = write(&old, &old::Op::Add { n: 3 }).unwrap();
     apply(&mut old, &command);
@@ -446,7 +446,7 @@ mod flawed {
 }
 
 #[test]
-fn a_state_that_cannot_be_read_back_gives_no_snapshot() {
+fn undecodable_state_yields_no_snapshot() {
     use crate::groups::Snapshot as _;
 
     let state = |note| Serialized(flawed::State { note, sum: 1 });

@@ -206,7 +206,7 @@ proptest! {
     /// Durable messages within the limits are read back in order and exactly once, from any offset.
     /// No position refers to two messages.
     #[test]
-    fn what_was_durable_is_read_back_after_crashes_and_failures(
+    fn durable_messages_are_read_back_after_crashes_and_failures(
         steps in prop::collection::vec(
             prop_oneof![
                 8 => (1..40u64).prop_map(Step::Append),
@@ -273,7 +273,7 @@ proptest! {
 }
 
 #[test]
-fn a_damaged_record_takes_no_other_with_it() {
+fn a_corrupt_record_does_not_affect_other_records() {
     let (disk, limits) = (Memory::default(), History::durable("test"));
     let now = WallTime::default();
     let open = |number: u8| {
@@ -404,7 +404,7 @@ fn a_torn_write_is_dropped_from_its_first_hole_on() {
 }
 
 #[test]
-fn messages_of_the_past_go_with_their_files() {
+fn expired_messages_are_removed_with_their_files() {
     let disk = Memory::default();
     let limits = History::durable("test").within(Duration::from_secs(80));
     let at = |seconds| WallTime::default() + Duration::from_secs(seconds);

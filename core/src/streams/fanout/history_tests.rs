@@ -154,7 +154,7 @@ proptest! {
     /// A consumer may subscribe, reconnect or lag at any time. Its messages arrive in order and
     /// without duplicates, and only evicted messages are reported as missing.
     #[test]
-    fn nothing_comes_twice_or_is_missing_that_was_kept(
+    fn retained_messages_are_neither_duplicated_nor_missed(
         begins in prop::collection::vec((0..4u64, 0..40u64), 3),
         steps in prop::collection::vec(
             prop_oneof![
@@ -254,7 +254,7 @@ proptest! {
 }
 
 #[test]
-fn a_late_consumer_gets_all_in_several_batches() {
+fn a_late_consumer_receives_the_history_in_several_batches() {
     let fanout = keeping(History::last(1_000), 200, 0);
     (0..100).for_each(|_| push(&fanout, "a message", WallTime::default()));
     let mut late = Consumer::new(0, None);
@@ -264,7 +264,7 @@ fn a_late_consumer_gets_all_in_several_batches() {
 }
 
 #[test]
-fn without_consumers_messages_are_kept_and_never_fill_the_queue() {
+fn messages_without_consumers_are_retained_and_never_fill_the_queue() {
     let fanout = keeping(History::last(1_000), SEGMENT_LEN, 0);
     for _ in 0..2_000 {
         let message = Raw(Bytes::from_static(b"x"));
@@ -282,7 +282,7 @@ fn without_consumers_messages_are_kept_and_never_fill_the_queue() {
 }
 
 #[test]
-fn messages_are_kept_for_a_time_and_told_apart_by_it() {
+fn the_age_limit_applies_to_retained_messages() {
     let history = History::last(1_000).within(Duration::from_secs(10));
     let fanout = keeping(history, SEGMENT_LEN, 1 << 20);
     let at = |seconds| WallTime::default() + Duration::from_secs(seconds);
@@ -296,7 +296,7 @@ fn messages_are_kept_for_a_time_and_told_apart_by_it() {
 }
 
 #[test]
-fn short_segments_are_joined_and_few_are_left() {
+fn short_segments_are_merged() {
     let fanout = keeping(History::last(10_000), SEGMENT_LEN, 0);
     let mut live = Consumer::new(0, None);
     fanout.subscribe(live.id, None);
@@ -310,7 +310,7 @@ fn short_segments_are_joined_and_few_are_left() {
 }
 
 #[test]
-fn long_messages_are_kept_without_a_copy_and_can_be_cut_off() {
+fn large_messages_are_retained_without_a_copy_and_can_be_replayed_alone() {
     let fanout = keeping(History::last(10), SEGMENT_LEN, 0);
     let long = Bytes::from(vec![7; APART_LEN_MIN]);
     push(&fanout, "short", WallTime::default());

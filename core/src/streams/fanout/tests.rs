@@ -41,7 +41,7 @@ fn take(fanout: &Fanout, id: SubscriptionId) -> Vec<(u64, Bytes)> {
 }
 
 #[test]
-fn messages_are_encoded_once_whatever_the_number_of_consumers() {
+fn messages_are_encoded_once_for_all_consumers() {
     struct Counting(Arc<AtomicUsize>);
     impl Datum for Counting {
         fn schema() -> smalti_base::id::Digest {
@@ -78,7 +78,7 @@ fn messages_are_encoded_once_whatever_the_number_of_consumers() {
 }
 
 #[test]
-fn blocks_are_used_again_once_nobody_holds_anything_of_them() {
+fn unreferenced_blocks_are_reused() {
     let fanout = online(1_000);
     fanout.subscribe(id(0), None);
     let cx = Context::from_waker(Waker::noop());
@@ -120,7 +120,7 @@ fn an_idle_writer_is_woken_once_for_many_messages() {
 }
 
 #[test]
-fn the_slowest_consumer_fills_the_queue_and_its_leaving_frees_it() {
+fn the_slowest_consumer_fills_the_queue_until_it_unsubscribes() {
     let fanout = online(3);
     fanout.subscribe(id(0), None);
     fanout.subscribe(id(1), None);
@@ -143,7 +143,7 @@ fn the_slowest_consumer_fills_the_queue_and_its_leaving_frees_it() {
 }
 
 #[test]
-fn bytes_fill_the_queue_too() {
+fn the_byte_limit_fills_the_queue() {
     let fanout = online(1_000);
     fanout.subscribe(id(0), None);
     let long = Bytes::from(vec![7; DATUM_LEN_MAX]);
@@ -156,7 +156,7 @@ fn bytes_fill_the_queue_too() {
 }
 
 #[test]
-fn without_consumers_messages_are_refused_or_by_wish_sent_to_nobody() {
+fn messages_without_consumers_are_refused_offline_and_dropped_online() {
     let fanout = Fanout::new(10, SEGMENT_LEN, false);
     assert!(matches!(push(&fanout, "x"), Err(PushError::Offline)));
     fanout.set_online(true, None);
@@ -168,7 +168,7 @@ fn without_consumers_messages_are_refused_or_by_wish_sent_to_nobody() {
 }
 
 #[test]
-fn what_is_queued_can_be_taken_after_the_end() {
+fn queued_messages_can_be_taken_after_closing() {
     let fanout = online(10);
     fanout.subscribe(id(0), None);
     push(&fanout, "x").unwrap();
@@ -187,7 +187,7 @@ fn what_is_queued_can_be_taken_after_the_end() {
 }
 
 #[test]
-fn what_is_cut_off_has_no_end() {
+fn a_removed_subscription_does_not_end_cleanly() {
     let fanout = online(10);
     fanout.subscribe(id(0), None);
     push(&fanout, "x").unwrap();
@@ -253,7 +253,7 @@ fn push_that_panics(fanout: &Fanout, bomb: &Bomb) {
 }
 
 #[test]
-fn an_encoding_that_panics_harms_no_other_message() {
+fn a_panicking_encoder_does_not_affect_other_messages() {
     let fanout = online(10);
     fanout.subscribe(id(0), None);
     // The panic occurs at the start of a segment (followed by a take or a push), and in the middle
@@ -274,7 +274,7 @@ fn an_encoding_that_panics_harms_no_other_message() {
 }
 
 #[test]
-fn an_encoding_that_cuts_off_other_messages_leaves_a_hole_and_no_damage() {
+fn a_truncating_encoder_causes_a_gap_but_no_corruption() {
     for pushes_between in [0, 1] {
         let fanout = online(10);
         fanout.subscribe(id(0), None);
@@ -301,7 +301,7 @@ proptest! {
     /// Each subscription receives, in order, every message that was sent while it was subscribed.
     /// The queue never exceeds its capacity.
     #[test]
-    fn every_subscription_gets_all_in_order(steps in prop::collection::vec(
+    fn every_subscription_receives_all_messages_in_order(steps in prop::collection::vec(
         prop_oneof![
             6 => prop_oneof![0..100usize, 10_000..80_000usize].prop_map(Step::Push),
             3 => (0..4u64).prop_map(Step::Take),
@@ -378,7 +378,7 @@ fn take_segments(fanout: &Fanout, id: SubscriptionId) -> Vec<Segment> {
 }
 
 #[test]
-fn criteria_choose_and_what_they_pass_over_leaves_no_hole() {
+fn filtered_messages_leave_no_gap() {
     let fanout = online(1_000);
     fanout.subscribe(id(0), wants("a"));
     for message in ["a0", "b1", "b2", "a3"] {
@@ -415,7 +415,7 @@ proptest! {
     /// While subscriptions join and leave a shared send queue, none of them sees a gap or misses a
     /// matching message.
     #[test]
-    fn who_comes_to_a_shared_send_queue_makes_no_gap_for_who_is_there(steps in prop::collection::vec(
+    fn joining_a_shared_send_queue_causes_no_gap_for_other_subscriptions(steps in prop::collection::vec(
         prop_oneof![
             6 => (0..3usize).prop_map(Step::Push),
             3 => (0..3u64).prop_map(Step::Take),
@@ -463,7 +463,7 @@ proptest! {
 }
 
 #[test]
-fn a_message_is_encoded_once_for_all_criteria_and_never_for_none() {
+fn a_message_is_encoded_once_if_any_criteria_match_and_otherwise_never() {
     struct Counting(Arc<AtomicUsize>, u64);
     impl Datum for Counting {
         fn schema() -> smalti_base::id::Digest {
@@ -497,7 +497,7 @@ fn a_message_is_encoded_once_for_all_criteria_and_never_for_none() {
 }
 
 #[test]
-fn the_longest_send_queue_fills_the_queue_and_only_who_holds_it_up_is_waited_for() {
+fn only_subscriptions_of_the_longest_send_queue_are_reported_as_blocking() {
     let fanout = online(3);
     fanout.subscribe(id(0), None);
     fanout.subscribe(id(1), wants("a"));
@@ -515,7 +515,7 @@ fn the_longest_send_queue_fills_the_queue_and_only_who_holds_it_up_is_waited_for
 }
 
 #[test]
-fn who_leaves_gets_what_was_there_and_its_end() {
+fn a_leaving_subscription_receives_its_queued_messages_and_ends() {
     let fanout = online(10);
     fanout.subscribe(id(0), None);
     fanout.subscribe(id(1), None);
@@ -551,7 +551,7 @@ fn who_leaves_gets_what_was_there_and_its_end() {
 }
 
 #[test]
-fn long_bytes_are_sent_without_a_copy() {
+fn large_messages_are_sent_without_a_copy() {
     let fanout = online(10);
     fanout.subscribe(id(0), None);
     fanout.subscribe(id(1), wants(""));
@@ -578,7 +578,7 @@ fn undelivered(fanout: &Fanout) -> Vec<Bytes> {
 }
 
 #[test]
-fn what_nobody_takes_is_kept_for_who_asks_for_it() {
+fn undelivered_messages_are_collected_if_enabled() {
     let fanout = Fanout::new(4, SEGMENT_LEN, true);
     fanout.set_online(true, None);
     push(&fanout, "before").unwrap();
@@ -607,7 +607,7 @@ fn what_nobody_takes_is_kept_for_who_asks_for_it() {
 }
 
 #[test]
-fn many_messages_go_in_as_far_as_there_is_room_and_the_rest_as_soon_as_there_is() {
+fn a_batch_is_enqueued_as_capacity_becomes_available() {
     let fanout = online(100);
     fanout.subscribe(id(1), None);
     let all: Vec<u32> = (0..250).collect();

@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn the_right_member_is_told_and_the_operator_asked_where_it_is_dangerous() {
+    fn plan_selects_the_member_and_flags_dangerous_operations() {
         let removes = Operation::Remove(peer(3));
         for (has_quorum, action, operation, is_dangerous) in [
             (true, Action::Transfer, Operation::TransferLeadership, false),
@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_done_is_said() {
+    fn impossible_actions_are_explained() {
         let remove = |voter: &str| Action::Remove(voter.to_owned());
         for (has_quorum, action, expected) in [
             (true, Action::Recover, "group prices has its quorum"),

@@ -363,7 +363,7 @@ prices  0202020202  leader    4     1207       0          0       online
     }
 
     #[test]
-    fn json_has_whole_ids_and_plain_numbers() {
+    fn json_has_full_ids_and_plain_numbers() {
         let json: serde_json::Value = serde_json::from_str(&report().to_json()).unwrap();
         assert_eq!(json["peers"][1]["id"], "02".repeat(32));
         assert_eq!(json["peers"][1]["rtt_us"], 1_050);

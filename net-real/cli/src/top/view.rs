@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn cells_are_compared_by_what_they_measure() {
+    fn cells_are_compared_numerically() {
         let rising = ["-", "45s", "10m 5s", "2d 1h"];
         assert!(rising.map(number).is_sorted(), "{:?}", rising.map(number));
         assert!(number("9.500 ms") < number("10.000 ms"));
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn it_fits_into_eighty_columns() {
+    fn display_fits_in_eighty_columns() {
         let mut view = view(&[("prices", 3)]);
         let mut terminal = Terminal::new(TestBackend::new(80, 10)).unwrap();
         terminal.draw(|frame| view.draw(frame)).unwrap();

@@ -168,7 +168,7 @@ async fn a_group_with_the_same_name_receives_no_backup() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn delete_frees_a_group_whose_creator_had_no_ticket_and_is_gone() {
+async fn delete_frees_a_group_whose_departed_creator_had_no_ticket() {
     let disks = Scratch::new("departed-creator-disks");
     let member = node().with_data_dir(disks.0.join("member"));
     let member = member.build().await.unwrap();

@@ -85,7 +85,7 @@ fn text(bytes: &[u8]) -> String {
 pub(crate) const LISTEN: [&str; 2] = ["--listen", "127.0.0.1:0"];
 
 #[test]
-fn two_nodes_and_an_inspection_find_each_other() {
+fn inspect_finds_two_nodes() {
     let a = Node::start(&["-n", "found", "--tag", "red", LISTEN[0], LISTEN[1]]);
     let b = Node::start(&["-n", "found", "-b", &a.line, LISTEN[0], LISTEN[1]]);
     let output = inspect(&["-n", "found", "-b", &a.line, "--json", LISTEN[0], LISTEN[1]]);
@@ -114,7 +114,7 @@ fn two_nodes_and_an_inspection_find_each_other() {
 }
 
 #[test]
-fn an_inspection_prints_a_table_with_the_names_that_nodes_tell() {
+fn inspect_prints_a_table_with_reported_tag_names() {
     let a = Node::start(&["-n", "table", "-t", "red,blue", "-t", "green"]);
     let output = inspect(&["-n", "table", "-b", &a.line]);
     let table = text(&output.stdout);
@@ -129,7 +129,7 @@ fn an_inspection_prints_a_table_with_the_names_that_nodes_tell() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_inspection_says_for_whom_a_group_waits() {
+async fn inspect_names_the_bootstrap_peers_that_a_group_waits_for() {
     let known = Node::start(&["-n", "waiting", LISTEN[0], LISTEN[1]]);
     // One of two bootstrap peers is not a majority.
     let absent = SecretKey::from("absent").peer_id();
@@ -225,7 +225,7 @@ async fn an_operator_creates_deletes_and_restores_a_group() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_operator_hands_over_the_leadership_of_a_group() {
+async fn operator_transfers_leadership_of_a_group() {
     const OPERATOR: &str = "the operator's";
     let mut nodes: Vec<Network> = Vec::new();
     let mut writers = Vec::new();
@@ -312,7 +312,7 @@ async fn an_operator_hands_over_the_leadership_of_a_group() {
 }
 
 #[test]
-fn everything_can_come_from_the_environment() {
+fn all_options_can_be_set_by_environment_variables() {
     let mut command = smalti(&["node"]);
     command.envs([
         ("SMALTI_NETWORK", "environment"),
@@ -339,7 +339,7 @@ fn everything_can_come_from_the_environment() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_signalled_node_says_good_bye_and_ends_well() {
+async fn signalled_node_leaves_gracefully_and_exits_with_zero() {
     let config = Config::builder();
     let watcher = Network::builder("signals")
         .no_auto_bootstrap()
@@ -363,7 +363,7 @@ async fn a_signalled_node_says_good_bye_and_ends_well() {
 }
 
 #[test]
-fn a_node_ends_well_though_it_is_signalled_as_soon_as_it_has_printed_its_address() {
+fn node_exits_with_zero_if_signalled_right_after_printing_its_address() {
     // A shell reads the line and sends the signal, because spawning `kill` would be too slow to hit
     // the race.
     let script = r#"read -r address && kill -TERM "$0""#;
@@ -401,7 +401,7 @@ pub(crate) async fn bounded(future: impl Future<Output = ()>) {
 }
 
 #[test]
-fn a_port_that_is_taken_is_named() {
+fn error_names_the_port_in_use() {
     let holder = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let taken = holder.local_addr().unwrap().to_string();
     let output = smalti(&["node", "-n", "taken", "-l", &taken])
@@ -433,7 +433,7 @@ impl Drop for Scratch {
 }
 
 #[test]
-fn a_data_directory_keeps_the_nodes_id_and_belongs_to_one_node_of_one_network() {
+fn data_directory_preserves_the_id_and_belongs_to_one_node_and_network() {
     let scratch = Scratch::new("data");
     let directory = scratch.0.to_str().unwrap();
     let kept = ["-n", "kept", "--data-dir", directory, LISTEN[0], LISTEN[1]];
@@ -474,7 +474,7 @@ fn a_data_directory_keeps_the_nodes_id_and_belongs_to_one_node_of_one_network() 
 }
 
 #[test]
-fn a_data_directory_that_cannot_be_made_is_named() {
+fn error_names_the_data_directory_that_cannot_be_created() {
     let file = std::env::current_exe().unwrap();
     let below = file.join("data");
     let output = smalti(&["node", "-n", "file", "-d", below.to_str().unwrap()])
@@ -486,7 +486,7 @@ fn a_data_directory_that_cannot_be_made_is_named() {
 }
 
 #[test]
-fn wrong_usage_is_explained() {
+fn usage_errors_are_explained() {
     let id = "0".repeat(64);
     let cases: [(&[&str], &str); 7] = [
         (&["node"], "--network <NAME>"),
@@ -523,7 +523,7 @@ fn wrong_usage_is_explained() {
 }
 
 #[test]
-fn an_inspection_that_finds_nobody_says_so() {
+fn inspect_reports_an_unreachable_bootstrap_peer() {
     let nobody = format!("{}@127.0.0.1:9", "ab".repeat(32));
     let output = inspect(&["-n", "nobody", "-b", &nobody, "--timeout", "0.2"]);
     let error = text(&output.stderr);
@@ -532,7 +532,7 @@ fn an_inspection_that_finds_nobody_says_so() {
 }
 
 #[test]
-fn an_inspection_says_why_it_was_not_let_in() {
+fn inspect_reports_why_it_was_not_admitted() {
     let node = Node::start(&[
         "-n",
         "inside",
@@ -567,7 +567,7 @@ fn an_inspection_says_why_it_was_not_let_in() {
 }
 
 #[test]
-fn a_secret_vouches_for_who_answers_at_an_address() {
+fn network_secret_allows_bootstrap_by_address_alone() {
     let secret = [
         "-n",
         "vouched",
@@ -627,7 +627,7 @@ fn help_names_every_option_and_exit_code() {
 }
 
 #[test]
-fn keys_are_made_and_their_ids_shown() {
+fn id_generates_keys_and_prints_their_ids() {
     let said = |arguments: &[&str]| {
         let output = smalti(&["id"]).args(arguments).output().unwrap();
         assert!(output.status.success());

@@ -22,7 +22,7 @@ fn get(address: &str, path: &str) -> String {
 }
 
 #[test]
-fn the_page_needs_nothing_from_elsewhere_and_the_state_has_all_nodes() {
+fn page_is_self_contained_and_state_lists_all_nodes() {
     let node = Node::start(&["-n", "drawn", "--tag", "corn", LISTEN[0], LISTEN[1]]);
     let mut command = smalti(&["dashboard", "-n", "drawn", "-b", &node.line]);
     command.args(LISTEN).args(["--http", "127.0.0.1:0"]);

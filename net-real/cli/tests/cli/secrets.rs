@@ -57,7 +57,7 @@ fn contradictory_options_are_rejected() {
 }
 
 #[test]
-fn former_option_names_are_explained() {
+fn renamed_options_are_explained() {
     for command in [NODE, GROUP, &["id"]] {
         for choice in ["--network-secret", "--node-key"] {
             assert_rejected(smalti(command).args(["--secret", LONG]), choice);

@@ -4,7 +4,7 @@ use crate::command::{LISTEN, Node};
 use crate::terminal::InTerminal;
 
 #[test]
-fn what_happens_in_the_network_is_seen_at_once() {
+fn top_shows_network_changes_live() {
     let first = Node::start(&["-n", "shown", "--tag", "red", LISTEN[0], LISTEN[1]]);
     let second = Node::start(&[
         "-n",

@@ -35,7 +35,7 @@ fn jwt(key: &SigningKey) -> Jwt {
 }
 
 #[test]
-fn a_token_lets_in_the_node_that_it_was_issued_for_until_it_expires() {
+fn token_is_valid_only_for_its_holder_until_it_expires() {
     for algorithm in [Algorithm::Hs256, Algorithm::Es256, Algorithm::EdDsa] {
         let key = SigningKey::generate(algorithm);
         let ticket = builder(&key).build(&node());
@@ -55,7 +55,7 @@ fn a_token_lets_in_the_node_that_it_was_issued_for_until_it_expires() {
 }
 
 #[test]
-fn each_rule_refuses_with_its_own_reason() {
+fn each_rule_reports_a_distinct_rejection_reason() {
     let key = SigningKey::generate(Algorithm::EdDsa);
     type Change = fn(JwtTicketBuilder) -> JwtTicketBuilder;
     type Rule = fn(Jwt) -> Jwt;
@@ -112,7 +112,7 @@ fn made(header: &str, claims: &str, sign: impl Fn(&[u8]) -> Vec<u8>) -> Vec<u8> 
 }
 
 #[test]
-fn the_key_decides_how_a_token_is_signed() {
+fn key_determines_the_signature_algorithm() {
     let key = SigningKey::generate(Algorithm::Es256);
     let jwt = Jwt::with_key(key.verifying_key()).allow_non_expiring();
     let claims = format!(r#"{{"sub":"{}"}}"#, node());
@@ -142,7 +142,7 @@ fn the_key_decides_how_a_token_is_signed() {
 }
 
 #[test]
-fn tokens_that_name_nobody_are_taken_only_where_that_is_allowed() {
+fn unbound_tokens_are_accepted_only_if_allowed() {
     let key = SigningKey::generate(Algorithm::EdDsa);
     let jwt = || Jwt::with_key(key.verifying_key()).allow_non_expiring();
     let token = made(r#"{"alg":"EdDSA"}"#, r#"{"sub":"svc"}"#, |it| key.sign(it));
@@ -160,7 +160,7 @@ fn tokens_that_name_nobody_are_taken_only_where_that_is_allowed() {
 }
 
 #[test]
-fn keys_change_without_a_moment_at_which_nobody_gets_in() {
+fn key_rotation_has_no_downtime() {
     let [old, new] = ["old", "new"].map(|id| {
         let key = SigningKey::generate(Algorithm::EdDsa);
         key.with_id(id)
@@ -187,7 +187,7 @@ fn hex(text: &str) -> Vec<u8> {
 
 /// Uses the examples in RFC 7515, appendices A.1 and A.3, and RFC 8037, appendix A.4.
 #[test]
-fn the_examples_of_the_standards_are_checked_rightly() {
+fn rfc_test_vectors_are_verified() {
     let decode = |text: &str| URL_SAFE_NO_PAD.decode(text).unwrap();
     let secret = decode(
         "AyM1SysPpbyDfgZld3umj1qzKObwVMkoqQ-EstJQLr_T-1qS0gZH75aKtMN3Yj0iPS4hcgUuTwjAzZr1Z9CAow",
@@ -232,7 +232,7 @@ fn the_examples_of_the_standards_are_checked_rightly() {
 }
 
 #[test]
-fn keys_are_read_as_openssl_writes_them() {
+fn openssl_pem_keys_are_parsed() {
     let ed25519 = "-----BEGIN PRIVATE KEY-----\nMC4CAQAwBQYDK2VwBCIEINTuctv5E1hK1bbY8fdp+K06/nwoy/HU++CXqI9EdVhC\n-----END PRIVATE KEY-----";
     let public = "-----BEGIN PUBLIC KEY-----\nMCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=\n-----END PUBLIC KEY-----";
     let key = SigningKey::from_pem(ed25519).unwrap();

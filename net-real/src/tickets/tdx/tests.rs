@@ -44,7 +44,7 @@ fn judge(tdx: &Tdx, ticket: &[u8], now: WallTime) -> Result<Expiration, String> 
 }
 
 #[test]
-fn a_quote_lets_in_the_node_that_it_was_made_for_until_intel_s_statements_expire() {
+fn quote_is_valid_only_for_its_node_until_the_collateral_expires() {
     let machine = machine();
     let tdx = Tdx::on(&machine.platform().unwrap());
     let own = ticket(&machine, node(), NOW);
@@ -67,7 +67,7 @@ fn a_quote_lets_in_the_node_that_it_was_made_for_until_intel_s_statements_expire
 }
 
 #[test]
-fn what_is_wrong_with_a_machine_is_noticed() {
+fn machine_defects_are_detected() {
     let cases = [
         (Defect::Debug, "Debug mode"),
         (Defect::OutOfDate, "OutOfDate"),
@@ -96,7 +96,7 @@ fn what_is_wrong_with_a_machine_is_noticed() {
 }
 
 #[test]
-fn only_the_software_that_is_required_gets_in() {
+fn only_required_measurements_are_accepted() {
     let machine = machine();
     let tdx = || Tdx::on(&machine.platform().unwrap());
     let own = ticket(&machine, node(), NOW);
@@ -121,7 +121,7 @@ fn only_the_software_that_is_required_gets_in() {
 }
 
 #[test]
-fn real_quotes_are_checked_by_intel_s_keys() {
+fn real_quotes_verify_against_the_intel_root() {
     let read = |name: &str| std::fs::read(format!("tests/tdx/{name}")).unwrap();
     let tdx = Tdx::on(&Platform::new(TrustedServices::default()));
     let verify = |name: &str, at: u64| {
@@ -141,7 +141,7 @@ fn real_quotes_are_checked_by_intel_s_keys() {
 }
 
 #[test]
-fn a_quote_of_which_anything_that_counts_is_changed_is_refused() {
+fn quote_with_a_modified_signed_byte_is_rejected() {
     let machine = machine();
     let tdx = Tdx::on(&machine.platform().unwrap());
     let evidence = ticket(&machine, node(), NOW);

@@ -133,7 +133,7 @@ async fn three_nodes_agree() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_machine_that_panics_stops_its_group_on_its_node_and_the_node_goes_on() {
+async fn state_machine_panic_stops_the_group_but_not_the_node() {
     let members = bounded(three()).await;
     let leader = members.iter().find(|(_, group)| group.is_leader());
     let (network, group) = leader.unwrap();
@@ -162,7 +162,7 @@ async fn a_machine_that_panics_stops_its_group_on_its_node_and_the_node_goes_on(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_query_that_panics_stops_the_group_on_its_node_alone() {
+async fn query_panic_stops_the_group_only_on_its_node() {
     let members = bounded(three()).await;
     let error = bounded(members[0].1.query(true, Weak)).await;
     let why = Stopped::Panicked("deliberate panic in a query".to_owned());
@@ -178,7 +178,7 @@ async fn a_query_that_panics_stops_the_group_on_its_node_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn large_commands_go_through_and_too_large_ones_come_back() {
+async fn large_commands_are_applied_and_oversized_ones_are_returned() {
     let members = bounded(three()).await;
     let follower = members.iter().find(|(_, group)| !group.is_leader());
     let (_, group) = follower.unwrap();
@@ -192,7 +192,7 @@ async fn large_commands_go_through_and_too_large_ones_come_back() {
 }
 
 #[tokio::test]
-async fn what_cannot_work_is_refused_when_joining() {
+async fn join_rejects_invalid_configurations() {
     let network = builder(None).build().await.unwrap();
     let durable = group_of(&network).with_storage(Storage::Durable);
     assert!(matches!(durable.join().await, Err(JoinError::NoDataDir)));

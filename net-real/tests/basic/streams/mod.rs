@@ -13,7 +13,7 @@ mod options;
 use crate::nodes::{Trade, pair, soon, trade};
 
 #[tokio::test]
-async fn every_consumer_gets_all_of_every_producer_in_order() {
+async fn every_consumer_receives_all_messages_of_every_producer_in_order() {
     const MESSAGES: u64 = 5_000;
     let (a, b) = pair("all in order").await;
     let producers = [
@@ -53,7 +53,7 @@ async fn every_consumer_gets_all_of_every_producer_in_order() {
 }
 
 #[tokio::test]
-async fn many_messages_are_sent_and_taken_by_one_call() {
+async fn send_many_and_recv_many_transfer_batches() {
     const MESSAGES: u64 = 100_000;
     let (a, b) = pair("many at once").await;
     let mut producer = a.streams().produce::<Trade>();
@@ -88,7 +88,7 @@ async fn many_messages_are_sent_and_taken_by_one_call() {
 }
 
 #[tokio::test]
-async fn the_last_handle_drains_ends_and_is_no_longer_announced() {
+async fn dropping_the_last_handle_drains_and_withdraws_the_stream() {
     let (a, b) = pair("retire").await;
     let producer = a.streams().produce::<Trade>();
     let stream = producer.stream_id();
@@ -162,7 +162,7 @@ async fn a_dropped_consumer_unsubscribes_and_the_producer_goes_offline() {
 }
 
 #[tokio::test]
-async fn predicates_decide_on_both_sides_and_follow_the_entries() {
+async fn predicates_apply_on_both_sides_and_follow_entry_changes() {
     let red = Tag::from("red");
     let (a, b) = pair("predicates").await;
     let producer = a
@@ -217,7 +217,7 @@ async fn predicates_decide_on_both_sides_and_follow_the_entries() {
 }
 
 #[tokio::test]
-async fn types_and_names_that_do_not_go_together_are_errors() {
+async fn conflicting_types_and_stream_ids_are_errors() {
     let (a, b) = pair("types").await;
     let producer = a
         .streams()
@@ -265,7 +265,7 @@ async fn types_and_names_that_do_not_go_together_are_errors() {
 }
 
 #[tokio::test]
-async fn an_application_that_takes_nothing_holds_up_the_producer_or_is_dropped() {
+async fn stalled_consumer_blocks_the_producer_or_is_disconnected() {
     let (a, b) = pair("lag").await;
     let patient = a
         .streams()
@@ -380,7 +380,7 @@ async fn messages_of_many_megabytes_arrive_and_longer_ones_are_refused() {
 }
 
 #[tokio::test]
-async fn a_shutdown_ends_everything_and_consumers_get_what_was_sent() {
+async fn shutdown_closes_streams_after_delivering_sent_messages() {
     let (a, b) = pair("shutdown").await;
     let producer = a.streams().produce::<Trade>();
     let mut consumer = b.streams().consume::<Trade>();

@@ -38,7 +38,7 @@ async fn refusal(events: &mut Events<ConsumerEvent>) -> SubscriptionRefusal {
 }
 
 #[tokio::test]
-async fn a_place_that_becomes_free_is_given_to_who_waits_and_who_may_not_wait_asks_again() {
+async fn freed_slot_goes_to_the_waiting_consumer_and_refused_consumers_retry() {
     let (a, b) = pair("capacity").await;
     let producer = a.streams().producer::<Trade>();
     let producer = producer.with_max_consumers(1).with_max_waiting(1);
@@ -71,7 +71,7 @@ async fn a_place_that_becomes_free_is_given_to_who_waits_and_who_may_not_wait_as
 }
 
 #[tokio::test]
-async fn a_consumer_is_sent_no_more_than_it_may_be_and_does_not_lag_for_it() {
+async fn egress_limit_throttles_a_consumer_without_causing_lag() {
     const RATE: u64 = 400_000;
     let (a, b) = pair("egress").await;
     let zero = a.streams().producer::<Raw>().with_max_egress(0).build();
@@ -104,7 +104,7 @@ async fn a_consumer_is_sent_no_more_than_it_may_be_and_does_not_lag_for_it() {
 }
 
 #[tokio::test]
-async fn what_nobody_takes_goes_to_the_sink() {
+async fn undelivered_messages_go_to_the_sink() {
     let (a, b) = pair("undelivered").await;
     let (sender, mut undelivered) = tokio::sync::mpsc::channel(1);
     let sink = futures_util::sink::unfold(sender, |sender, message| async move {
@@ -145,7 +145,7 @@ async fn what_nobody_takes_goes_to_the_sink() {
 }
 
 #[tokio::test]
-async fn criteria_choose_at_the_producer_and_what_they_pass_over_is_not_missing() {
+async fn criteria_filter_at_the_producer_and_skipped_messages_are_not_missed() {
     let (a, b) = pair("criteria").await;
     let mut producer = a.streams().produce::<Trade>();
     let even = Criteria::field("number").is(0)
@@ -191,7 +191,7 @@ async fn criteria_choose_at_the_producer_and_what_they_pass_over_is_not_missing(
 }
 
 #[tokio::test]
-async fn both_sides_are_online_when_they_are_told_to_be() {
+async fn online_conditions_apply_on_both_sides() {
     let (a, b) = pair("online").await;
     let producer = a.streams().producer::<Trade>();
     let producer = producer.online_when(|consumers| consumers.minimum_of(2));
@@ -222,7 +222,7 @@ async fn both_sides_are_online_when_they_are_told_to_be() {
 }
 
 #[tokio::test]
-async fn queues_hold_what_they_are_told_to() {
+async fn queues_respect_the_configured_buffer_size() {
     let (a, b) = pair("buffers").await;
     let producer = a.streams().producer::<Trade>().with_buffer_size(3);
     let producer = producer.build().unwrap();
@@ -296,7 +296,7 @@ async fn the_preferred_producer_is_chosen_and_replaced_by_the_next_best() {
 }
 
 #[tokio::test]
-async fn who_is_asked_for_what_it_does_not_have_says_so() {
+async fn producer_refuses_unknown_streams_and_incompatible_schemas() {
     // The nodes do not discover each other. `b` knows `a` only from a manually inserted, incorrect
     // entry.
     let a = node("refusals", &[], None).await;

@@ -26,7 +26,7 @@ fn both(build: impl Fn() -> Simulation) -> [Simulation; 2] {
 }
 
 #[test]
-fn timers_keep_their_millisecond_and_all_clocks_agree() {
+fn timers_have_millisecond_resolution_and_all_clocks_agree() {
     let build = || {
         Simulation::new(1).host_on_runtime("a", |runtime| async move {
             let (begun, mut passed) = (tokio::time::Instant::now(), Duration::ZERO);
@@ -51,7 +51,7 @@ fn timers_keep_their_millisecond_and_all_clocks_agree() {
 }
 
 #[test]
-fn an_idle_host_runs_when_the_script_wakes_its_application_or_a_task_of_it() {
+fn idle_host_runs_when_the_script_wakes_one_of_its_tasks() {
     for is_task in [false, true] {
         run_over_each(|| {
             let news = Arc::new(Notify::new());
@@ -83,7 +83,7 @@ fn an_idle_host_runs_when_the_script_wakes_its_application_or_a_task_of_it() {
 }
 
 #[test]
-fn a_host_that_sleeps_for_no_time_again_and_again_is_named() {
+fn loop_of_zero_length_sleeps_is_reported_as_busy() {
     let build = || {
         Simulation::new(1).host_on_runtime("a", |_| async {
             loop {
@@ -98,7 +98,7 @@ fn a_host_that_sleeps_for_no_time_again_and_again_is_named() {
 }
 
 #[test]
-fn a_task_that_yields_goes_on_in_the_same_instant() {
+fn yielding_task_resumes_in_the_same_instant() {
     let build = || {
         Simulation::new(1).host_on_runtime("a", |runtime| async move {
             let (done, is_done) = oneshot::channel();
@@ -207,7 +207,7 @@ fn the_seed_determines_the_order_of_an_unbiased_select() {
 }
 
 #[test]
-fn runs_without_tokios_timers_come_through_faults_and_replay() {
+fn runs_without_tokio_timers_survive_faults_and_replay() {
     nodes(1, 4).without_tokio_timers().run_twice().unwrap();
     for seed in 100..130 {
         swarm(seed).without_tokio_timers().run_twice().unwrap();
@@ -215,7 +215,7 @@ fn runs_without_tokios_timers_come_through_faults_and_replay() {
 }
 
 #[test]
-fn a_timer_of_tokios_fails_a_run_without_them_and_says_what_to_do() {
+fn disabled_tokio_timer_fails_the_run_with_advice() {
     let simulation = Simulation::new(1).host_on_runtime("a", |_| async {
         tokio::time::sleep(millis(1)).await;
         Ok(())
@@ -277,7 +277,7 @@ fn tasks_of_a_slow_host_run_one_after_the_other() {
 }
 
 #[test]
-fn a_host_is_slow_in_its_next_life_too_and_until_it_is_fast_again() {
+fn host_stays_slow_across_restarts_until_reset() {
     run_over_each(|| {
         let rounds = Rc::new(Cell::new(0));
         let counted = rounds.clone();

@@ -3,7 +3,7 @@
 use super::super::tests::{echo_and_insist, nodes, swarm};
 
 #[test]
-fn what_is_asked_is_answered_over_quic() {
+fn echo_requests_are_answered_over_quic() {
     let over_quic = echo_and_insist(1, 10).over_quic().run().unwrap();
     assert_ne!(
         over_quic.trace_hash,
@@ -56,7 +56,7 @@ fn another_process_gives_the_same_trace_over_quic() {
 }
 
 #[test]
-fn whatever_goes_wrong_all_get_their_answers_over_quic_once_it_is_over() {
+fn all_requests_complete_over_quic_after_faults_end() {
     for seed in 200..215 {
         if let Err(error) = swarm(seed).over_quic().run() {
             panic!("{error}");
@@ -65,6 +65,6 @@ fn whatever_goes_wrong_all_get_their_answers_over_quic_once_it_is_over() {
 }
 
 #[test]
-fn nodes_find_each_other_over_quic_the_same_way_each_time() {
+fn discovery_over_quic_is_deterministic() {
     nodes(1, 4).over_quic().run_twice().unwrap();
 }

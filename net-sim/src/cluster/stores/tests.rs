@@ -129,7 +129,7 @@ fn crashes_while_it_writes(seed: u64, unexpected: Arc<Mutex<BTreeSet<u64>>>) -> 
 }
 
 #[test]
-fn what_was_told_to_be_durable_survives_a_crash_and_what_was_not_may_be_lost() {
+fn acknowledged_writes_survive_a_crash_and_others_may_be_lost() {
     let unexpected = Arc::default();
     for seed in 0..20 {
         crashes_while_it_writes(seed, Arc::clone(&unexpected))
@@ -141,7 +141,7 @@ fn what_was_told_to_be_durable_survives_a_crash_and_what_was_not_may_be_lost() {
 
 #[cfg(feature = "full")]
 #[test]
-fn the_real_store_keeps_what_it_promised_over_crashes() {
+fn real_store_retains_acknowledged_writes_across_crashes() {
     let unexpected = Arc::default();
     for seed in 0..10 {
         crashes_while_it_writes(seed, Arc::clone(&unexpected))
@@ -210,7 +210,7 @@ fn a_store_whose_sync_or_write_has_failed_is_closed_until_it_is_opened_again() {
 }
 
 #[test]
-fn a_full_disk_takes_nothing_more_and_says_so() {
+fn store_on_a_full_disk_rejects_writes() {
     let simulation = Simulation::new(1)
         .host_on_runtime("a", |runtime| async move {
             let mut store = Store::open(&runtime).await?;
@@ -245,7 +245,7 @@ impl Drop for LastWish {
 }
 
 #[test]
-fn nothing_is_done_for_a_host_that_has_crashed() {
+fn crashed_host_runs_no_blocking_jobs() {
     let done = Arc::new(AtomicBool::new(false));
     let noted = done.clone();
     Simulation::new(1)
@@ -285,7 +285,7 @@ async fn node(
 }
 
 #[test]
-fn a_nodes_key_is_that_of_its_data_directory() {
+fn node_uses_the_key_in_its_data_directory() {
     run_over_each(|| {
         Simulation::new(1).host_on_runtime("a", |runtime| async move {
             let first = node(&runtime, None).await?;
@@ -310,7 +310,7 @@ fn a_nodes_key_is_that_of_its_data_directory() {
 }
 
 #[test]
-fn a_host_that_starts_again_finds_its_data_directory() {
+fn restarted_host_finds_its_data_directory() {
     let with_data = |seed| {
         let lives = Arc::new(AtomicU64::new(0));
         Simulation::new(seed)
@@ -368,7 +368,7 @@ fn a_host_that_starts_again_finds_its_data_directory() {
 }
 
 #[test]
-fn what_rots_is_noticed_and_a_read_that_fails_is_told() {
+fn corruption_and_read_errors_are_reported() {
     run_over_each(|| {
         let lives = Arc::new(AtomicU64::new(0));
         Simulation::new(9)

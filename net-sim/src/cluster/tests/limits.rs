@@ -60,7 +60,7 @@ async fn fill(send: &mut dyn SendStream) -> u32 {
 }
 
 #[test]
-fn the_number_of_streams() {
+fn transports_limit_the_number_of_streams() {
     on_each(None, |_, connection| async move {
         let mut streams = Vec::new();
         while let Some(opened) = timeout(SECOND, connection.open()).await {
@@ -74,7 +74,7 @@ fn the_number_of_streams() {
 }
 
 #[test]
-fn the_stream_window_and_the_connection_window() {
+fn transports_enforce_stream_and_connection_windows() {
     on_each(None, |_, connection| async move {
         let mut streams = Vec::new();
         for _ in 0..CONNECTION_WINDOW / STREAM_WINDOW {
@@ -88,7 +88,7 @@ fn the_stream_window_and_the_connection_window() {
 }
 
 #[test]
-fn the_send_window() {
+fn transports_enforce_the_send_window() {
     on_each(Some(SECOND), |runtime, connection| async move {
         sleep(&*runtime, 2 * SECOND).await;
         let (mut first, mut second) = (connection.open().await?, connection.open().await?);
@@ -99,7 +99,7 @@ fn the_send_window() {
 }
 
 #[test]
-fn the_keep_alive_interval_and_the_idle_timeout() {
+fn transports_close_idle_connections() {
     const PARTITION: Duration = Duration::from_secs(30);
     on_each(Some(PARTITION), |runtime, connection| async move {
         connection.closed().await;
@@ -112,7 +112,7 @@ fn the_keep_alive_interval_and_the_idle_timeout() {
 }
 
 #[test]
-fn the_handshake_timeout() {
+fn transports_time_out_handshakes() {
     run_over_each(|| {
         Simulation::new(1).host_on_runtime("alone", |runtime| async move {
             let endpoint = bind(&*runtime, 0).await;

@@ -149,7 +149,7 @@ pub(super) fn run_over_each(build: impl Fn() -> Simulation) {
 }
 
 #[test]
-fn what_is_asked_is_answered() {
+fn echo_requests_are_answered() {
     let report = echo_and_insist(1, 10).run().unwrap();
     assert!(
         report.time < crate::time::SimTime::from(Duration::from_secs(4)),
@@ -205,7 +205,7 @@ fn another_process_gives_the_same_trace() {
 }
 
 #[test]
-fn whatever_goes_wrong_all_get_their_answers_once_it_is_over() {
+fn all_requests_complete_after_faults_end() {
     for seed in 100..130 {
         if let Err(error) = swarm(seed).run() {
             panic!("{error}");
@@ -284,7 +284,7 @@ fn both_ends_see_each_other_and_a_close_carries_its_code() {
 }
 
 #[test]
-fn dials_fail_with_the_error_of_the_contract() {
+fn dials_fail_with_the_documented_errors() {
     run_over_each(move || {
         Simulation::new(1)
             .host_on_runtime("a", |runtime| serve(&runtime, 0))
@@ -346,7 +346,7 @@ impl Drop for LastWords {
 }
 
 #[test]
-fn a_crashed_host_says_nothing_more_and_its_next_life_resets_its_connections() {
+fn crashed_host_sends_nothing_and_its_next_boot_resets_connections() {
     let told = Arc::new(AtomicU64::new(0));
     let noted = told.clone();
     run_over_each(move || {
@@ -418,7 +418,7 @@ fn a_partition_closes_connections_after_the_idle_timeout_and_one_way_suffices() 
 }
 
 #[test]
-fn a_paused_host_stands_still_and_goes_on() {
+fn paused_host_stops_and_resumes() {
     let beats = Arc::new(Mutex::new(Vec::new()));
     let noted = beats.clone();
     Simulation::new(1)
@@ -453,7 +453,7 @@ fn a_paused_host_stands_still_and_goes_on() {
 }
 
 #[test]
-fn clocks_drift_and_jump_each_by_itself() {
+fn clocks_drift_and_jump_per_host() {
     Simulation::new(1)
         .host_on_runtime("fast", |runtime| async move {
             let wall = runtime.wall();
@@ -480,7 +480,7 @@ fn clocks_drift_and_jump_each_by_itself() {
 }
 
 #[test]
-fn an_application_that_fails_is_named() {
+fn application_error_names_its_host() {
     let error = Simulation::new(9)
         .host_on_runtime("a", |_| async { Ok(()) })
         .host_on_runtime("b", |_| async { Err("out of ideas".into()) })
@@ -494,7 +494,7 @@ fn an_application_that_fails_is_named() {
 }
 
 #[test]
-fn applications_that_do_not_end_are_named() {
+fn timeout_names_the_unfinished_hosts() {
     let error = Simulation::new(1)
         .host_on_runtime("a", |_| async { Ok(()) })
         .host_on_runtime("b", |_| std::future::pending())
@@ -558,7 +558,7 @@ fn a_panic_of_the_script_fails_the_run() {
 }
 
 #[test]
-fn what_must_come_within_a_time_fails_the_run_where_it_does_not() {
+fn eventually_fails_the_run_if_its_limit_expires() {
     let run = |limit| {
         let simulation = Simulation::new(1).host_on_runtime("a", |runtime| async move {
             sleep(&*runtime, Duration::from_secs(5)).await;
@@ -577,7 +577,7 @@ fn what_must_come_within_a_time_fails_the_run_where_it_does_not() {
 }
 
 #[test]
-fn two_hosts_of_one_name_are_refused() {
+fn duplicate_host_names_are_rejected() {
     let twice = Simulation::new(1)
         .host_on_runtime("a", |_| async { Ok(()) })
         .host_on_runtime("a", |_| async { Ok(()) });
@@ -585,7 +585,7 @@ fn two_hosts_of_one_name_are_refused() {
 }
 
 #[test]
-fn what_the_seed_does_not_decide_is_found_by_running_twice() {
+fn run_twice_detects_nondeterminism() {
     let calls = Arc::new(AtomicU64::new(0));
     let simulation = Simulation::new(1).host_on_runtime("a", move |runtime| {
         let wait = Duration::from_millis(calls.fetch_add(1, Ordering::SeqCst) * 10);
@@ -614,7 +614,7 @@ fn what_the_seed_does_not_decide_is_found_by_running_twice() {
 }
 
 #[test]
-fn seeds_differ_by_label_count_host_and_life() {
+fn seeds_differ_by_label_count_host_and_boot() {
     let seeds = Arc::new(Mutex::new(Vec::new()));
     let noted = seeds.clone();
     let app = move |runtime: Arc<dyn Backend>| {
@@ -643,7 +643,7 @@ fn seeds_differ_by_label_count_host_and_life() {
 }
 
 #[test]
-fn packets_that_are_changed_on_their_way_are_as_good_as_lost() {
+fn corrupted_packets_are_treated_as_lost() {
     run_over_each(|| {
         let corrupting = |corrupt_ppm| LinkFaults {
             corrupt_ppm,
@@ -659,7 +659,7 @@ fn packets_that_are_changed_on_their_way_are_as_good_as_lost() {
 }
 
 #[test]
-fn a_slow_path_is_slow() {
+fn path_latency_determines_the_rtt() {
     Simulation::new(1)
         .host_on_runtime("a", |runtime| serve(&runtime, 0))
         .host_on_runtime("b", |runtime| async move {

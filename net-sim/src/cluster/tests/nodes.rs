@@ -24,7 +24,7 @@ pub(in crate::cluster) fn nodes(seed: u64, count: usize) -> Simulation {
 }
 
 #[test]
-fn nodes_find_each_other_the_same_way_each_time() {
+fn discovery_is_deterministic() {
     let report = nodes(1, 4).run_twice().unwrap();
     assert!(
         report.time < crate::time::SimTime::from(Duration::from_secs(5)),
@@ -34,7 +34,7 @@ fn nodes_find_each_other_the_same_way_each_time() {
 }
 
 #[test]
-fn nodes_find_each_other_again_after_whatever_went_wrong() {
+fn nodes_rediscover_each_other_after_faults_end() {
     for seed in 0..12 {
         let plan = FaultPlan::for_seed(seed);
         let simulation = (0..4)
@@ -60,7 +60,7 @@ fn nodes_find_each_other_again_after_whatever_went_wrong() {
 
 #[test]
 #[expect(clippy::disallowed_types, reason = "applications may read tokio's clock")]
-fn a_host_that_lets_no_time_pass_is_named() {
+fn busy_loop_names_its_host() {
     let simulation = Simulation::new(9)
         .service("idle", |_| std::future::pending())
         .host("busy", |_| async {
@@ -78,7 +78,7 @@ fn a_host_that_lets_no_time_pass_is_named() {
 }
 
 #[test]
-fn rare_things_happen_in_some_runs_by_the_seed_and_nowhere_else() {
+fn buggify_fires_only_in_some_seeded_runs() {
     assert!((0..1_000).all(|_| !smalti_core::buggify("a small batch")));
     let happened = |seed| {
         let simulation = Simulation::new(seed).host("a", |_| async {
@@ -101,7 +101,7 @@ fn rare_things_happen_in_some_runs_by_the_seed_and_nowhere_else() {
 }
 
 #[test]
-fn a_report_says_what_each_fault_has_done() {
+fn report_lists_the_faults_without_effect() {
     let simulation = Simulation::new(5)
         .service("a", |_| std::future::pending())
         .service("b", |_| std::future::pending())

@@ -100,13 +100,13 @@ fn bad(lines: &[&str], conflict: &[usize]) {
 }
 
 #[test]
-fn nothing_is_linearizable() {
+fn trivial_histories_are_linearizable() {
     good(&[]);
     good(&["1 w5 0.."]);
 }
 
 #[test]
-fn a_client_by_itself_reads_what_it_wrote() {
+fn single_client_reads_its_own_writes() {
     good(&[
         "1 r0 0..1",
         "1 w5 2..3",
@@ -124,7 +124,7 @@ fn a_value_that_was_never_written_is_not_read() {
 }
 
 #[test]
-fn a_read_beside_a_write_sees_it_or_not() {
+fn read_concurrent_with_write_sees_either_value() {
     good(&["1 w5 0..10", "2 r0 1..2"]);
     good(&["1 w5 0..10", "2 r5 1..2"]);
     good(&["1 w5 0..10", "2 r0 1..2", "2 r5 3..4"]);
@@ -132,7 +132,7 @@ fn a_read_beside_a_write_sees_it_or_not() {
 }
 
 #[test]
-fn reads_do_not_go_back() {
+fn reads_are_monotonic() {
     bad(&["1 w5 0..10", "2 r5 1..2", "2 r0 3..4"], &[1, 2]);
     bad(&["1 w5 0..10", "2 r5 1..2", "3 r0 3..4"], &[1, 2]);
     bad(
@@ -152,7 +152,7 @@ fn reads_do_not_go_back() {
 }
 
 #[test]
-fn a_stale_read_is_found_however_much_lies_around_it() {
+fn stale_read_is_found_in_long_history() {
     let mut lines = vec!["1 w5 0..1".to_owned(), "2 w6 2..3".to_owned()];
     for time in 2..400 {
         lines.push(format!("3 r6 {}..{}", 2 * time, 2 * time + 1));
@@ -178,7 +178,7 @@ fn a_stale_read_is_found_however_much_lies_around_it() {
 }
 
 #[test]
-fn an_update_is_not_lost() {
+fn lost_update_is_detected() {
     let both = ["1 c0>5 0..10 yes", "2 c0>6 0..10 yes"];
     bad(&both, &[0, 1]);
     good(&["1 c0>5 0..10 yes", "2 c0>6 0..10 no"]);
@@ -235,7 +235,7 @@ fn an_unknown_swap_may_have_happened_or_not() {
 }
 
 #[test]
-fn what_different_clients_do_at_one_time_is_concurrent() {
+fn operations_of_different_clients_at_same_time_are_concurrent() {
     good(&["1 w5 0..10", "2 r0 10..11"]);
     bad(&["1 w5 0..10", "1 r0 10..11"], &[0, 1]);
     good(&["1 w5 7..7", "1 r5 7..7", "2 r0 7..7"]);
@@ -243,13 +243,13 @@ fn what_different_clients_do_at_one_time_is_concurrent() {
 }
 
 #[test]
-fn a_client_may_have_several_outstanding() {
+fn client_may_have_several_pending_operations() {
     good(&["1 w5 0..10", "1 w6 0..10", "1 r6 1..9", "1 r5 11..12"]);
     bad(&["1 w5 0..10", "1 w6 0..2", "1 r0 3..9"], &[1, 2]);
 }
 
 #[test]
-fn the_verdict_of_one_key_is_not_that_of_another() {
+fn keys_are_checked_independently() {
     let at = SimTime::from_nanos;
     let mut history = History::new();
     for (key, seen) in [("a", 1), ("b", 0), ("c", 1)] {
@@ -268,7 +268,7 @@ fn the_verdict_of_one_key_is_not_that_of_another() {
 }
 
 #[test]
-fn the_text_of_a_counter_example_is_a_timeline() {
+fn counterexample_is_displayed_as_timeline() {
     let verdict = check(&[
         "1 w5 1000..2000",
         "2 w6 1500..4000",
@@ -297,12 +297,12 @@ possible states at that point:
 
 #[test]
 #[should_panic(expected = "not linearizable: 1 operations conflict")]
-fn a_bad_history_fails_a_test() {
+fn assert_linearizable_panics_on_violation() {
     check(&["1 r7 0..1"]).assert_linearizable();
 }
 
 #[test]
-fn what_exceeds_the_budget_is_undecided() {
+fn check_that_exceeds_budget_is_undecided() {
     // Finding the unknown additions that produce the sum is a subset-sum problem.
     let mut history = History::new();
     for client in 0..40 {
@@ -328,7 +328,7 @@ fn what_exceeds_the_budget_is_undecided() {
 }
 
 #[test]
-fn a_violation_counts_more_than_what_is_undecided() {
+fn violation_takes_precedence_over_undecided_key() {
     let mut history = History::new();
     for key in 0..2 {
         let op = RegisterOp::Read;
@@ -395,7 +395,7 @@ fn many_different_unknown_writes_do_not_multiply_the_work() {
 }
 
 #[test]
-fn a_log_has_one_order() {
+fn log_model_requires_single_order() {
     let at = SimTime::from_nanos;
     let history = |first, second, read: Option<char>| {
         let mut history = History::new();
@@ -423,7 +423,7 @@ fn a_log_has_one_order() {
 }
 
 #[test]
-fn a_queue_gives_each_item_once_and_in_order() {
+fn queue_model_pops_each_item_once_in_order() {
     let at = SimTime::from_nanos;
     let history = |pops: [Option<char>; 3]| {
         let mut history = History::new();

@@ -213,7 +213,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
-    fn a_register_is_judged_as_by_trying_every_order(
+    fn register_check_matches_brute_force(
         draws in vec(draw(register_op(), register_output()), 1..8),
     ) {
         let model = Register::new(0);
@@ -222,7 +222,7 @@ proptest! {
     }
 
     #[test]
-    fn a_model_without_hints_is_judged_the_same(
+    fn check_without_hints_matches_brute_force(
         draws in vec(draw(register_op(), register_output()), 1..7),
     ) {
         let model = Plain(Register::new(0));
@@ -231,7 +231,7 @@ proptest! {
     }
 
     #[test]
-    fn a_counter_is_judged_as_by_trying_every_order(
+    fn counter_check_matches_brute_force(
         draws in vec(
             draw(
                 prop_oneof![Just(CounterOp::Get), (-1..3_i64).prop_map(CounterOp::Add)],
@@ -245,7 +245,7 @@ proptest! {
     }
 
     #[test]
-    fn a_queue_is_judged_as_by_trying_every_order(
+    fn queue_check_matches_brute_force(
         draws in vec(
             draw(
                 prop_oneof![Just(QueueOp::Pop), (0..3_u32).prop_map(QueueOp::Push)],
@@ -263,7 +263,7 @@ proptest! {
     }
 
     #[test]
-    fn a_log_is_judged_as_by_trying_every_order(
+    fn log_check_matches_brute_force(
         draws in vec(
             draw(
                 prop_oneof![
@@ -287,7 +287,7 @@ proptest! {
 
 /// The comparison would be weak if nearly all histories had the same result.
 #[test]
-fn the_random_histories_are_good_and_bad() {
+fn random_histories_cover_both_results() {
     use proptest::strategy::ValueTree;
     use proptest::test_runner::TestRunner;
 

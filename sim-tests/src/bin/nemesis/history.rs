@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_have_what_was_put_into_them_alone() {
+    fn ranges_contain_exactly_their_values() {
         let values = [1, 2, 3, 7, 9, 10];
         let ranges = ranges(values);
         assert_eq!(ranges, [(1, 3), (7, 7), (9, 10)]);

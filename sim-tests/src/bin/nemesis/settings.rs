@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whatever_has_been_changed_is_valid() {
+    fn every_prefix_of_changes_is_valid() {
         for changed in 0..=count() {
             let settings = Settings::new(changed);
             settings.consensus.validate().unwrap();

@@ -16,7 +16,7 @@ enum Kind {
 }
 
 #[test]
-fn a_variant_is_read_from_all_that_tells_one() {
+fn variant_is_decoded_from_an_option_a_string_or_a_map() {
     assert_eq!(read(&Some(Kind::Limit(5))), Ok(Kind::Limit(5)));
     assert_eq!(read(&Some("Market".to_owned())), Ok(Kind::Market));
     let entry = |name: &str| BTreeMap::from([(name.to_owned(), 5_u8)]);
@@ -28,7 +28,7 @@ fn a_variant_is_read_from_all_that_tells_one() {
 }
 
 #[test]
-fn an_option_may_be_left_out_around_anything() {
+fn some_is_unwrapped_around_any_type() {
     let bytes = bytes::Bytes::from_static(&[1, 2]);
     assert_eq!(read(&Some(bytes.clone())), Ok(vec![1_u16, 2]));
     assert_eq!(read(&Some(bytes)), Ok([1_u8, 2]));
@@ -41,7 +41,7 @@ fn an_option_may_be_left_out_around_anything() {
 }
 
 #[test]
-fn a_number_becomes_a_float_where_it_keeps_its_value() {
+fn integer_converts_to_float_only_without_loss() {
     for exact in [0, 1_u128, 1 << 53, 3 << 100, 1 << 127] {
         assert_eq!(read(&exact), Ok(exact as f64));
         assert_eq!(read(&Some(exact)), Ok(exact as f64));
@@ -55,7 +55,7 @@ fn a_number_becomes_a_float_where_it_keeps_its_value() {
 }
 
 #[test]
-fn values_may_be_as_long_and_as_deep_as_for_equal_types() {
+fn size_and_depth_limits_match_those_for_equal_types() {
     // The number of nested values exceeds the number of bytes by more than a million.
     let long = vec![(7_u8,); 1_100_000];
     let is_read = read(&long) == Ok(long);
@@ -115,7 +115,7 @@ impl<'de> Deserialize<'de> for Two {
 }
 
 #[test]
-fn examples_find_the_values_that_can_be_read() {
+fn examples_find_the_decodable_values() {
     let schema = Schema::of::<both::Pair>();
     let others = fit::<other_halves::Pair>(schema);
     assert!(others.is_readable);
@@ -147,7 +147,7 @@ fn examples_find_the_values_that_can_be_read() {
 }
 
 #[test]
-fn nothing_is_recast_to_what_would_not_be_read() {
+fn recast_agrees_with_decoding_in_edge_cases() {
     #[derive(Serialize, Deserialize)]
     struct Note(Option<u8>);
     #[derive(Serialize, Deserialize)]

@@ -185,7 +185,7 @@ fn read<T: DeserializeOwned>(schema: &Schema, data: &[&[u8]]) {
 }
 
 #[test]
-fn work_on_any_schema_ends() {
+fn processing_any_schema_terminates() {
     on_stack(VALUE_STACK_LEN, || {
         let tree = Schema::of::<Tree>();
         let data = [&[][..], &[1; 4_096], &[0xff; 64]];
@@ -260,7 +260,7 @@ fn the_common_schema_does_not_multiply_the_sizes_of_both_schemas() {
 }
 
 #[test]
-fn the_deepest_value_that_its_own_type_reads_is_read_by_name() {
+fn deepest_decodable_value_is_also_decodable_by_name() {
     on_stack(VALUE_STACK_LEN, || {
         let schema = Schema::of::<Tree>();
         // `Tree::Named` is nested in its first field, and every other field is a leaf.

@@ -38,7 +38,7 @@ fn choices(len: usize) -> impl Strategy<Value = Vec<u8>> {
 
 /// The property tests rely on this equivalence.
 #[test]
-fn a_described_type_is_like_a_derived_one() {
+fn dynamic_type_behaves_like_a_derived_type() {
     #[derive(Serialize, Deserialize)]
     struct Order {
         id: u64,
@@ -127,7 +127,7 @@ proptest! {
     ///   retain their levels. The test skips such values, because they do not round-trip through
     ///   JSON.
     #[test]
-    fn a_value_is_read_as_if_it_were_json(choices in choices(150)) {
+    fn values_are_decoded_with_the_rules_of_json(choices in choices(150)) {
         let mut choices = Choices::new(&choices);
         let writer = a_type(&mut choices, 3);
         let reader = a_reader(&mut choices, &writer);
@@ -152,7 +152,7 @@ proptest! {
     /// The test uses small integers, because a range error depends on the value and not on the
     /// type.
     #[test]
-    fn a_type_fits_where_its_values_are_read(choices in choices(150)) {
+    fn compatibility_check_agrees_with_decoding(choices in choices(150)) {
         let mut choices = Choices::new(&choices);
         let writer = a_type(&mut choices, 3);
         let reader = a_reader(&mut choices, &writer);
@@ -174,7 +174,7 @@ proptest! {
 
     /// Schemas do not contain attributes such as aliases, so these types have none.
     #[test]
-    fn a_recast_value_is_the_one_that_is_read(choices in choices(150)) {
+    fn recast_value_equals_the_value_decoded_by_name(choices in choices(150)) {
         let mut choices = Choices::without_attributes(&choices);
         let writer = a_type(&mut choices, 3);
         let reader = a_reader(&mut choices, &writer);

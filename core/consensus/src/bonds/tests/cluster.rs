@@ -28,7 +28,7 @@ fn losses(world: &World, index: usize) -> Vec<Loss> {
 }
 
 #[test]
-fn members_bond_soon_and_once() {
+fn members_bond_quickly_with_one_dial_per_pair() {
     let mut world = World::with_groups(1, 5, &[1]);
     world.run(SECOND / 2);
     assert_mesh(&world, &[1]);
@@ -62,7 +62,7 @@ fn two_hundred_groups_share_their_links_and_their_heartbeats() {
 }
 
 #[test]
-fn a_node_that_pings_seldom_is_heard_by_one_that_pings_often() {
+fn link_survives_different_heartbeat_intervals() {
     let mut world = World::new(1, 2);
     for (node, interval) in [(0, SECOND / 4), (1, SECOND * 20)] {
         world.config.heartbeat_interval = interval;
@@ -75,7 +75,7 @@ fn a_node_that_pings_seldom_is_heard_by_one_that_pings_often() {
 }
 
 #[test]
-fn idle_nodes_fall_into_step() {
+fn idle_nodes_synchronize_their_pings() {
     for seed in 0..10 {
         let mut world = World::with_groups(seed, 5, &[1]);
         world.latency = Duration::from_micros(100);
@@ -94,7 +94,7 @@ fn idle_nodes_fall_into_step() {
 }
 
 #[test]
-fn pings_do_not_chase_each_other_around_a_circle_of_nodes() {
+fn ping_synchronization_does_not_loop_in_a_ring() {
     const NODES: u8 = 6;
     for latency in [10, 20, 25, 30, 40] {
         let mut world = World::with_groups(latency, NODES.into(), &[]);
@@ -116,7 +116,7 @@ fn pings_do_not_chase_each_other_around_a_circle_of_nodes() {
 }
 
 #[test]
-fn the_pings_of_a_busy_link_go_with_its_messages() {
+fn busy_link_piggybacks_pings_on_messages() {
     let mut world = World::with_groups(1, 2, &[1]);
     world.run(SECOND * 2);
     let before = world.frames;
@@ -141,7 +141,7 @@ fn a_short_stall_does_not_close_a_link() {
 }
 
 #[test]
-fn signs_of_life_of_many_groups_share_frames() {
+fn heartbeats_of_many_groups_share_frames() {
     let numbers: Vec<u8> = (0..100).collect();
     let mut world = World::with_groups(1, 2, &numbers);
     world.run(SECOND);
@@ -160,7 +160,7 @@ fn signs_of_life_of_many_groups_share_frames() {
 }
 
 #[test]
-fn what_is_urgent_goes_at_once_and_takes_along_what_waits() {
+fn urgent_message_flushes_batched_messages() {
     let mut world = World::with_groups(1, 2, &[1, 2]);
     world.run(SECOND);
     world.latency = Duration::ZERO;
@@ -173,7 +173,7 @@ fn what_is_urgent_goes_at_once_and_takes_along_what_waits() {
 }
 
 #[test]
-fn both_dialling_at_once_leaves_one_link() {
+fn simultaneous_dials_leave_one_link() {
     for seed in 0..20 {
         let mut world = World::new(seed, 2);
         world.start(0);
@@ -197,7 +197,7 @@ fn both_dialling_at_once_leaves_one_link() {
 }
 
 #[test]
-fn a_restarted_peer_is_bonded_again_at_once() {
+fn restarted_peer_is_bonded_again_immediately() {
     let mut world = World::with_groups(1, 3, &[1]);
     world.run(SECOND);
     // The other nodes do not notice the crash.
@@ -216,7 +216,7 @@ fn a_restarted_peer_is_bonded_again_at_once() {
 }
 
 #[test]
-fn who_leaves_a_group_is_unbonded_there_alone() {
+fn leaving_a_group_ends_only_its_bonds() {
     let mut world = World::with_groups(1, 3, &[1, 2]);
     world.run(SECOND);
     assert!(world.send(2, 1, 0, true), "the last message is queued before leaving");
@@ -280,7 +280,7 @@ fn nodes_with_different_keys_never_bond_and_stop_trying() {
 }
 
 #[test]
-fn a_stalled_peer_is_given_up_and_found_again() {
+fn stalled_peer_times_out_and_reconnects() {
     let mut world = World::with_groups(1, 3, &[1]);
     world.run(SECOND);
     world.set_stalled(0, 1, true);
@@ -299,7 +299,7 @@ fn a_stalled_peer_is_given_up_and_found_again() {
 }
 
 #[test]
-fn a_node_that_did_not_run_gives_nobody_up_for_it() {
+fn paused_node_does_not_time_out_its_peers() {
     let mut world = World::with_groups(1, 3, &[1]);
     world.run(SECOND);
     // The pause is shorter than the link timeout, but longer than two heartbeat intervals.
@@ -334,7 +334,7 @@ fn the_round_trip_time_is_measured() {
 }
 
 #[test]
-fn the_view_follows_a_bond_from_first_to_last() {
+fn topology_reports_each_bond_state() {
     let mut world = World::new(1, 2);
     world.start(0);
     world.start(1);
@@ -359,7 +359,7 @@ fn the_view_follows_a_bond_from_first_to_last() {
 }
 
 #[test]
-fn shutting_down_takes_leave_and_closes_in_good_order() {
+fn shutdown_announces_departure_and_closes_gracefully() {
     let mut world = World::with_groups(1, 3, &[1, 2]);
     world.run(SECOND);
     world.send(0, 1, 1, true);
@@ -374,7 +374,7 @@ fn shutting_down_takes_leave_and_closes_in_good_order() {
 }
 
 #[test]
-fn a_node_that_has_left_is_bonded_with_only_where_it_is_sought() {
+fn departed_node_bonds_only_on_request() {
     let mut world = World::with_groups(31, 2, &[1]);
     world.run(SECOND * 5);
     assert!(world.are_bonded(1, 0, 1));

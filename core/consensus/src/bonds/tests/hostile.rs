@@ -224,7 +224,7 @@ pub(super) const NOT_PROVED: CloseCode = CloseCode::GROUP_NOT_PROVED;
 const NOT_MEMBER: CloseCode = CloseCode::GROUP_NOT_MEMBER;
 
 #[test]
-fn an_offer_is_answered_with_a_proof_of_this_end() {
+fn offer_is_answered_with_the_local_proof() {
     let mut case = Case::bonded();
     let said = case.said();
     let [
@@ -249,7 +249,7 @@ fn an_offer_is_answered_with_a_proof_of_this_end() {
 }
 
 #[test]
-fn proofs_that_are_not_this_link_s_are_refused() {
+fn proofs_for_another_link_are_refused() {
     let replayed = Ends {
         exporter: [8; 32],
         ..ends()
@@ -323,7 +323,7 @@ fn a_bond_is_lost_with_a_wrong_proof() {
 }
 
 #[test]
-fn a_member_of_another_group_learns_that_it_is_not_known() {
+fn offer_for_an_unknown_group_is_refused() {
     let mut case = Case::linked();
     case.say(&[offer(7, 7), offer(1, 1)]);
     let said = case.said();
@@ -340,7 +340,7 @@ fn a_member_of_another_group_learns_that_it_is_not_known() {
 }
 
 #[test]
-fn strangers_are_offered_nothing() {
+fn bonds_are_offered_only_in_shared_groups() {
     let mut case = Case::linked();
     assert_eq!(case.said(), []);
     // This node offers no bond in a group that only the peer is in.
@@ -357,7 +357,7 @@ fn strangers_are_offered_nothing() {
 }
 
 #[test]
-fn garbage_closes_the_link_and_nothing_of_it_counts() {
+fn malformed_frame_closes_the_link_and_delivers_nothing() {
     let good = frame(&[message(1)]);
     let cut = good.slice(..good.len() - 1);
     let followed = Bytes::from([&good[..], &[0xff]].concat());
@@ -384,7 +384,7 @@ fn garbage_closes_the_link_and_nothing_of_it_counts() {
 }
 
 #[test]
-fn a_message_that_its_group_cannot_read_closes_the_link() {
+fn undecodable_message_closes_the_link() {
     let mut case = Case::bonded();
     case.input(Input::Garbled {
         group: group(2),
@@ -416,7 +416,7 @@ fn messages_before_a_proof_close_the_link() {
 }
 
 #[test]
-fn an_answer_without_a_question_makes_no_bond() {
+fn unsolicited_reply_establishes_no_bond() {
     let mut case = Case::linked();
     case.say(&[answer(1, 1)]);
     assert_eq!(case.events(), []);
@@ -424,7 +424,7 @@ fn an_answer_without_a_question_makes_no_bond() {
 }
 
 #[test]
-fn an_offer_made_again_is_answered_again_and_an_answer_is_not() {
+fn repeated_offer_is_answered_but_a_reply_is_not() {
     let mut case = Case::bonded();
     case.said();
     case.say(&[offer(1, 1)]);
@@ -471,7 +471,7 @@ fn a_flood_of_offers_closes_the_link() {
 }
 
 #[test]
-fn a_peer_that_takes_nothing_and_asks_much_is_given_up() {
+fn peer_that_sends_but_never_reads_times_out() {
     let mut case = Case::bonded();
     let frames = |case: &Case| {
         let is_frame = |output: &&Output| matches!(output, Output::Send { .. });
@@ -549,7 +549,7 @@ fn missed_heartbeats_end_the_bond_and_the_peer_is_dialled_again() {
 }
 
 #[test]
-fn a_peer_that_cannot_be_reached_is_dialled_less_and_less() {
+fn unreachable_peer_is_dialed_with_backoff() {
     let mut case = Case::new();
     let groups = [group(1)].into();
     case.input(Input::Peer { peer: PEER, groups });
@@ -583,7 +583,7 @@ fn a_peer_that_cannot_be_reached_is_dialled_less_and_less() {
 }
 
 #[test]
-fn of_crossing_links_that_of_the_smaller_id_stays() {
+fn simultaneous_dial_keeps_the_link_of_the_smaller_id() {
     let smaller = PeerId::from_bytes([3; 32]);
     for (peer, ours_stays) in [(PEER, true), (smaller, false)] {
         for ours_first in [true, false] {
@@ -630,7 +630,7 @@ fn a_pong_measures_its_own_ping() {
 }
 
 #[test]
-fn a_peer_that_does_not_answer_is_asked_again_later_and_later() {
+fn unanswered_offer_is_retried_with_backoff() {
     let mut case = Case::linked();
     let groups = [group(1)].into();
     case.input(Input::Peer { peer: PEER, groups });
@@ -666,7 +666,7 @@ fn a_peer_that_does_not_answer_is_asked_again_later_and_later() {
 }
 
 #[test]
-fn links_of_no_use_are_few_and_short() {
+fn unused_links_are_limited_and_time_out() {
     let mut case = Case::new();
     for i in 0..GUESTS_MAX + 10 {
         let mut id = [0; 32];
@@ -693,7 +693,7 @@ fn links_of_no_use_are_few_and_short() {
 }
 
 #[test]
-fn a_new_run_of_the_peer_takes_the_link_s_place() {
+fn link_of_a_restarted_peer_replaces_the_old_link() {
     let mut case = Case::bonded();
     case.said();
     case.events();
@@ -750,7 +750,7 @@ fn a_message_that_is_too_long_is_not_sent() {
 }
 
 #[test]
-fn secrets_do_not_show() {
+fn debug_output_omits_secrets() {
     let joined = Input::Joined {
         group: group(1),
         key: key(1),

@@ -46,18 +46,18 @@ fn proof_of_another_connection_is_refused(config: Config) {
 }
 
 #[test]
-fn this_node_s_own_proof_is_worth_nothing_to_the_peer() {
+fn reflected_proof_is_refused() {
     own_proof_is_refused(Config::default());
 }
 
 #[test]
-fn what_was_proved_on_one_connection_is_not_on_the_next() {
+fn proof_replayed_on_another_connection_is_refused() {
     proof_of_another_connection_is_refused(Config::default());
 }
 
 #[cfg(feature = "testing")]
 #[test]
-fn deliberate_bugs_are_noticed() {
+fn deliberate_bugs_are_detected() {
     use smalti_base::{Mutant, assert_noticed};
     let noticed_by: [smalti_base::MutantTest<Config>; 2] = [
         (Mutant::ProofOfEitherEnd, own_proof_is_refused),

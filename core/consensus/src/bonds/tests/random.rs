@@ -167,7 +167,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
 
     #[test]
-    fn bonds_come_about_at_both_ends_whatever_happened(
+    fn bonds_converge_at_both_ends_after_random_faults(
         seed in any::<u64>(),
         size in 3..6usize,
         ops in ops(),
@@ -178,7 +178,7 @@ proptest! {
 
 proptest! {
     #[test]
-    fn both_ends_agree_however_tickets_came_and_went(seed in any::<u64>(), ops in ticket_ops()) {
+    fn both_ends_agree_after_random_ticket_changes(seed in any::<u64>(), ops in ticket_ops()) {
         check(seed, 2, &ops)?;
     }
 }

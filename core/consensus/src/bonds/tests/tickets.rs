@@ -10,7 +10,7 @@ use super::world::{BY_TICKET, SECOND, World, group, key};
 use crate::keys::WriteAccess;
 
 #[test]
-fn members_bond_once_both_take_the_other_s_ticket() {
+fn members_bond_once_both_accept_each_others_ticket() {
     let mut world = World::with_groups(1, 3, &[BY_TICKET]);
     world.admit(0, 1, false);
     world.run(SECOND * 2);
@@ -65,17 +65,17 @@ fn assert_that_an_offer_ends_with_the_ticket(peer_pauses_for: Duration) {
 }
 
 #[test]
-fn an_offer_that_the_peer_holds_ends_with_the_peer_s_ticket() {
+fn held_offer_is_withdrawn_if_the_ticket_is_rejected() {
     assert_that_an_offer_ends_with_the_ticket(Duration::ZERO);
 }
 
 #[test]
-fn an_offer_that_has_timed_out_ends_with_the_peer_s_ticket() {
+fn timed_out_offer_is_withdrawn_if_the_ticket_is_rejected() {
     assert_that_an_offer_ends_with_the_ticket(SECOND);
 }
 
 #[test]
-fn a_node_that_leaves_while_it_holds_an_offer_bonds_at_once_when_it_is_back() {
+fn node_that_leaves_with_a_held_offer_bonds_immediately_after_rejoining() {
     for millis in 0..100 {
         let mut world = linked();
         world.join(0, BY_TICKET, BY_TICKET);
@@ -136,13 +136,13 @@ fn is_let_in_by_its_ticket_alone(config: Config) {
 }
 
 #[test]
-fn who_knows_the_key_and_has_no_ticket_stays_outside() {
+fn peer_with_the_key_but_no_ticket_is_rejected() {
     is_let_in_by_its_ticket_alone(Config::default());
 }
 
 #[cfg(feature = "testing")]
 #[test]
-fn deliberate_bugs_are_noticed() {
+fn deliberate_bugs_are_detected() {
     use smalti_base::{Mutant, assert_noticed};
     let noticed_by: [smalti_base::MutantTest<Config>; 1] =
         [(Mutant::TicketNotAsked, is_let_in_by_its_ticket_alone)];

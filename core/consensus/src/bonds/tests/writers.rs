@@ -125,7 +125,7 @@ fn wrong() -> Option<Signature> {
 }
 
 #[test]
-fn a_bond_tells_whether_the_peer_may_write() {
+fn bond_reports_whether_the_peer_may_write() {
     for access in [writer(), reader()] {
         for (write, may_write) in [(good(), true), (None, false)] {
             let told = Case::new(access.clone()).say(&[offer(write)]);
@@ -199,14 +199,14 @@ fn wrong_proofs_are_refused_and_then_end_the_link() {
 }
 
 #[test]
-fn who_is_refused_may_still_read() {
+fn peer_with_an_invalid_write_proof_can_still_bond_as_a_reader() {
     let mut case = Case::new(reader());
     case.say(&[offer(wrong())]);
     assert_eq!(case.say(&[offer(None)]).bonded, Some(false));
 }
 
 #[test]
-fn a_bond_stays_what_it_was_made_as() {
+fn write_access_of_a_bond_cannot_change() {
     for (first, second) in [(None, good()), (good(), None), (good(), wrong())] {
         let mut case = Case::new(reader());
         case.say(&[offer(first)]);
@@ -234,7 +234,7 @@ fn a_bond_stays_what_it_was_made_as() {
 }
 
 #[test]
-fn signatures_cannot_be_had_checked_without_end() {
+fn signature_verifications_are_rate_limited() {
     let depart = || Item::Depart(group(1));
     let right = vec![offer(good()), depart()];
     // Two consecutive invalid proofs would close the link, so insert a valid offer.
@@ -248,7 +248,7 @@ fn signatures_cannot_be_had_checked_without_end() {
 }
 
 #[test]
-fn who_oversteps_loses_its_link() {
+fn write_violation_closes_the_link() {
     let overstepped = Input::Overstepped {
         group: group(1),
         peer: PEER,
@@ -273,7 +273,7 @@ fn who_oversteps_loses_its_link() {
 }
 
 #[test]
-fn a_writer_and_a_reader_bond_whoever_dials() {
+fn writer_and_reader_bond_in_either_dial_direction() {
     let mut world = super::world::World::new(1, 3);
     for index in 0..3 {
         world.start(index);

@@ -223,7 +223,7 @@ impl Case {
 }
 
 #[test]
-fn members_that_come_later_do_not_take_the_quorum_along() {
+fn crash_of_late_joiners_does_not_break_the_quorum() {
     for later in 1..=5 {
         let mut case = Case::new(3, 0, StorageClass::Volatile);
         for n in 3..3 + later {
@@ -244,7 +244,7 @@ fn members_that_come_later_do_not_take_the_quorum_along() {
 }
 
 #[test]
-fn those_that_stay_go_on_and_lose_nothing() {
+fn remaining_members_stay_available_and_lose_no_writes() {
     let kinds = [Kind::Leaves, Kind::IsReplaced, Kind::IsKilled];
     let roles = [Role::Leader, Role::Follower, Role::Learner];
     let all: Vec<(Role, Kind)> = roles

@@ -51,7 +51,7 @@ fn an_append_beyond_the_last_index_is_refused() {
 }
 
 #[test]
-fn an_append_that_contradicts_what_is_committed_is_refused() {
+fn append_that_conflicts_with_committed_entries_is_rejected() {
     let mut victim = victim();
     assert!(append(
         &mut victim,

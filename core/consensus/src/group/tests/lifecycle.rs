@@ -253,7 +253,7 @@ fn a_durable_member_keeps_its_store_unless_it_leaves() {
 
 #[cfg(feature = "testing")]
 #[test]
-fn deliberate_bugs_are_noticed() {
+fn deliberate_bugs_are_detected() {
     let mut subject = start_with(Config {
         storage: StorageClass::Durable,
         mutant: Some(smalti_base::Mutant::StoreKeptByWhoLeft),

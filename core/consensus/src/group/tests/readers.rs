@@ -185,7 +185,7 @@ fn seal(generation: Generation) -> Seal {
 }
 
 #[test]
-fn whatever_only_writers_say_changes_nothing_and_ends_the_bond() {
+fn writer_only_messages_from_a_reader_change_nothing_and_end_the_bond() {
     let mut case = leader();
     let before = shown(&case);
     for message in not_for_readers(&case.machine.status()) {
@@ -201,7 +201,7 @@ fn whatever_only_writers_say_changes_nothing_and_ends_the_bond() {
 }
 
 #[test]
-fn what_only_writers_say_is_never_said_by_a_reader() {
+fn reader_never_sends_writer_only_messages() {
     let mut case = leader();
     for message in not_for_readers(&case.machine.status()) {
         assert!(!access::may_say(&message), "{message:?}");
@@ -231,7 +231,7 @@ fn what_only_writers_say_is_never_said_by_a_reader() {
 }
 
 #[test]
-fn a_reader_is_served_and_its_word_on_terms_does_not_count() {
+fn reader_is_served_but_its_term_is_ignored() {
     let mut case = leader();
     let (term, last) = (case.machine.status().term, case.machine.status().last);
     let answers = |outputs: Vec<Output>| -> Vec<Message> {
@@ -277,7 +277,7 @@ fn a_reader_is_served_and_its_word_on_terms_does_not_count() {
 }
 
 #[test]
-fn what_a_reader_says_of_the_group_sends_nobody_anywhere() {
+fn generation_claims_of_a_reader_are_ignored() {
     let mut case = leader();
     let ours = case.machine.status().generation.unwrap();
     let before = shown(&case);
@@ -321,7 +321,7 @@ fn what_a_reader_says_of_the_group_sends_nobody_anywhere() {
 }
 
 #[test]
-fn a_reader_leaves_room_for_the_reads_of_others_and_asks_nobody_else_anything() {
+fn reader_cannot_starve_other_reads_or_trigger_hellos_to_other_peers() {
     let mut case = leader();
     // All requests arrive in one turn, and are answered once a heartbeat round has confirmed them.
     let generation = case.machine.status().generation;

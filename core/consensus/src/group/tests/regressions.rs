@@ -7,7 +7,7 @@ use super::Net;
 use crate::*;
 
 #[test]
-fn a_peer_that_has_forgotten_who_we_are_is_told_again() {
+fn hello_is_resent_to_a_peer_that_has_forgotten_it() {
     let mut cluster = Net::new(3, Config::default());
     cluster.run(Duration::from_secs(5));
     let leader = cluster.leader().unwrap();
@@ -21,7 +21,7 @@ fn a_peer_that_has_forgotten_who_we_are_is_told_again() {
 }
 
 #[test]
-fn a_leader_that_hands_over_waits_with_its_own_commands() {
+fn leader_defers_its_own_commands_during_a_transfer() {
     let mut cluster = Net::new(3, Config::default());
     cluster.run(Duration::from_secs(5));
     let leader = cluster.leader().unwrap();
@@ -48,7 +48,7 @@ fn a_leader_that_hands_over_waits_with_its_own_commands() {
 }
 
 #[test]
-fn a_follower_that_differs_where_the_leader_s_log_begins_catches_up() {
+fn follower_that_conflicts_at_the_leaders_first_index_catches_up() {
     let config = Config {
         snapshot_interval: 10,
         log_window: 0,
@@ -88,7 +88,7 @@ fn a_follower_that_differs_where_the_leader_s_log_begins_catches_up() {
 }
 
 #[test]
-fn a_member_that_has_left_says_nothing_more() {
+fn member_stops_after_leaving() {
     let mut cluster = Net::new(4, Config::default());
     cluster.run(Duration::from_secs(5));
     let leader = cluster.leader().unwrap();

@@ -63,7 +63,7 @@ fn all_go_on(name: &str, count: usize, cuts: Cuts, turn: usize) {
 }
 
 #[test]
-fn all_members_write_and_read_where_one_lies_between_any_two() {
+fn all_members_write_and_read_if_any_two_share_a_neighbor() {
     for (name, count, cuts) in NETWORKS {
         for turn in 0..count {
             all_go_on(name, count, cuts, turn);
@@ -137,7 +137,7 @@ fn passed_on(
 }
 
 #[test]
-fn messages_are_passed_on_between_a_leader_and_who_is_connected() {
+fn messages_are_relayed_only_between_the_leader_and_connected_writers() {
     let read = || Message::ReadIndex { id: 1 };
     let vote = Message::RequestVote(VoteRequest {
         term: Term(2),

@@ -6,7 +6,7 @@ use super::Net;
 use crate::*;
 
 #[test]
-fn three_create_a_group_and_agree() {
+fn three_nodes_create_a_group_and_replicate() {
     for storage in [StorageClass::Volatile, StorageClass::Durable] {
         let config = Config {
             storage,

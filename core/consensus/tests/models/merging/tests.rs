@@ -62,7 +62,7 @@ fn check(run: Run, rules: Rules) -> Report {
 }
 
 #[test]
-fn generations_become_one() {
+fn generations_merge() {
     let is_large = std::env::var_os("SMALTI_LARGE_MODELS").is_some();
     for &run in if is_large { &LARGE[..] } else { &SMALL } {
         check(run, Rules::All).assert_sound();
@@ -76,31 +76,31 @@ fn broken(run: Run, rules: Rules) -> &'static str {
 }
 
 #[test]
-fn a_seal_that_the_leader_judges_closes_both_generations() {
+fn seal_validated_only_by_leader_closes_both_generations() {
     let run: Run = (&[3, 1], [1, 0, 0, 0, 1, 0]);
     assert_eq!(broken(run, Rules::SealJudgedByLeader), ONE_IS_OPEN);
 }
 
 #[test]
-fn a_rank_that_rises_behind_a_seal_closes_a_circle() {
+fn rank_that_rises_after_seal_creates_cycle() {
     let run: Run = (&[1, 1, 1], [0, 0, 0, 1, 1, 0]);
     assert_eq!(broken(run, Rules::EstablishedBehindSeal), ONE_IS_OPEN);
 }
 
 #[test]
-fn members_that_leave_without_the_other_state_can_lose_both() {
+fn leaving_without_target_state_can_lose_both_states() {
     let run: Run = (&[3, 1], [2, 1, 0, 0, 0, 0]);
     assert_eq!(broken(run, Rules::NoStateInHand), STATE_IS_KEPT);
 }
 
 #[test]
-fn a_member_that_leaves_with_an_old_state_can_lose_both() {
+fn leaving_with_stale_state_can_lose_both_states() {
     let run: Run = (&[1, 1, 1], [1, 1, 0, 0, 0, 0]);
     assert_eq!(broken(run, Rules::AnyStateInHand), STATE_IS_KEPT);
 }
 
 #[test]
-fn a_voter_that_leaves_behind_a_reopening_can_leave_with_new_commands() {
+fn leaving_after_reopening_can_lose_committed_commands() {
     let run: Run = (&[3, 1], [2, 0, 0, 0, 1, 0]);
     assert_eq!(broken(run, Rules::LeavesBehindReopening), MAJORITY_HOLDS);
 }
@@ -112,25 +112,25 @@ fn gets_stuck(run: Run, rules: Rules) -> bool {
 }
 
 #[test]
-fn without_reopening_a_generation_waits_for_one_that_is_dead() {
+fn without_reopening_generation_waits_for_failed_target() {
     let run: Run = (&[3, 1], [1, 1, 0, 0, 0, 0]);
     assert!(gets_stuck(run, Rules::NoReopening));
 }
 
 #[test]
-fn a_member_that_stays_behind_a_lost_reopening_is_left_alone() {
+fn staying_after_uncommitted_reopening_strands_member() {
     let run: Run = (&[3, 1], [1, 0, 0, 0, 1, 0]);
     assert!(gets_stuck(run, Rules::StaysBehindReopening));
 }
 
 #[test]
-fn a_member_that_nobody_tells_of_the_seal_is_left_alone() {
+fn unannounced_seal_strands_member() {
     let run: Run = (&[3, 1], [1, 0, 0, 0, 0, 0]);
     assert!(gets_stuck(run, Rules::NobodyTells));
 }
 
 #[test]
-fn a_member_that_waits_for_a_sealed_target_is_left_alone() {
+fn waiting_for_sealed_target_strands_member() {
     let run: Run = (&[2, 2, 1], [1, 0, 0, 0, 0, 0]);
     assert!(gets_stuck(run, Rules::NamedTargetOnly));
 }
@@ -169,7 +169,7 @@ impl Model for WithoutCircle {
 
 /// [`SMALL`] contains the same run with all rules, in which no state is stuck.
 #[test]
-fn a_recovery_can_close_a_circle_that_only_a_reopening_opens() {
+fn recovery_can_create_cycle_that_only_reopening_breaks() {
     let run: Run = (&[2, 2], [2, 1, 0, 0, 1, 1]);
     let report = search(&WithoutCircle(merging(run, Rules::All)), STATES_MAX);
     println!("{report}");

@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_part_that_differs_clearly_decides() {
+    fn the_first_component_outside_the_margin_decides() {
         let exact = Part::Exact;
         let table = [
             (vec![exact(1)], vec![exact(2)], true),
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn choosing_needs_no_margin() {
+    fn initial_selection_uses_no_margin() {
         let (near, far) = (Cost(vec![rtt(100)]), Cost(vec![rtt(101)]));
         assert_eq!(near.compare(&far), Ordering::Less);
         assert_eq!(far.compare(&Cost(vec![Part::Rtt(None)])), Ordering::Less);

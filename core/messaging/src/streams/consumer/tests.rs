@@ -123,7 +123,7 @@ fn wait(machine: &mut Machine, now: &mut Instant) -> Vec<Output> {
 }
 
 #[test]
-fn producers_are_subscribed_to_as_they_are_named_and_forgotten_as_they_end() {
+fn listed_producers_are_subscribed_to_and_removed_when_they_end() {
     let mut machine = machine();
     let now = Instant::ZERO;
     assert_eq!(
@@ -220,7 +220,7 @@ fn a_pending_request_to_an_unlisted_producer_does_not_delay_its_replacement() {
 }
 
 #[test]
-fn a_subscription_outlives_that_the_catalog_loses_the_producer_for_a_while() {
+fn a_subscription_survives_a_temporary_removal_from_the_catalog() {
     let mut machine = machine();
     let now = Instant::ZERO;
     named(&mut machine, now, &[candidate(1)]);
@@ -235,7 +235,7 @@ fn a_subscription_outlives_that_the_catalog_loses_the_producer_for_a_while() {
 }
 
 #[test]
-fn the_verdict_of_the_predicates_is_followed_as_it_changes() {
+fn subscriptions_follow_changes_of_predicate_results() {
     let mut machine = machine();
     let now = Instant::ZERO;
     let rejected = Candidate {
@@ -256,7 +256,7 @@ fn the_verdict_of_the_predicates_is_followed_as_it_changes() {
 }
 
 #[test]
-fn what_was_missed_between_two_subscriptions_of_one_life_is_counted() {
+fn the_gap_between_two_subscriptions_in_one_run_is_counted() {
     let mut machine = machine();
     let mut now = Instant::ZERO;
     named(&mut machine, now, &[candidate(1)]);
@@ -311,7 +311,7 @@ fn what_was_missed_between_two_subscriptions_of_one_life_is_counted() {
 }
 
 #[test]
-fn what_a_restarted_producer_has_sent_before_it_is_subscribed_to_is_counted() {
+fn messages_missed_after_a_producer_restart_are_counted() {
     let mut machine = machine();
     let mut now = Instant::ZERO;
     named(&mut machine, now, &[candidate(1)]);
@@ -374,7 +374,7 @@ fn what_was_received_is_not_asked_for_again(config: Config) {
 
 #[cfg(feature = "testing")]
 #[test]
-fn deliberate_bugs_are_noticed() {
+fn deliberate_bugs_are_detected() {
     use smalti_base::Mutant;
     let noticed_by: [(Mutant, fn(Config)); 2] = [
         (
@@ -393,7 +393,7 @@ fn deliberate_bugs_are_noticed() {
 }
 
 #[test]
-fn a_consumer_begins_where_it_is_to_and_goes_on_where_it_was() {
+fn a_consumer_starts_as_configured_and_resumes_at_its_position() {
     what_was_received_is_not_asked_for_again(Config::default());
     let mut stored = Position::default();
     stored.set(peer(1), place(70));
@@ -438,7 +438,7 @@ fn subscribed_and_lagged(missing: u64) -> Vec<Output> {
 }
 
 #[test]
-fn a_subscription_given_up_before_it_was_told_to_have_begun_keeps_its_place() {
+fn a_subscription_cancelled_before_its_start_is_reported_retains_its_position() {
     let mut machine = machine();
     let now = Instant::ZERO;
     let rejected = Candidate {
@@ -478,7 +478,7 @@ fn a_subscription_given_up_before_it_was_told_to_have_begun_keeps_its_place() {
 }
 
 #[test]
-fn failures_are_retried_less_and_less_often_and_a_lasting_subscription_forgives() {
+fn retries_back_off_and_a_lasting_subscription_resets_the_backoff() {
     let mut machine = machine();
     let mut now = Instant::ZERO;
     named(&mut machine, now, &[candidate(1)]);
@@ -500,7 +500,7 @@ fn failures_are_retried_less_and_less_often_and_a_lasting_subscription_forgives(
 }
 
 #[test]
-fn a_refusal_is_told_and_asked_again_at_once_when_its_reason_may_be_gone() {
+fn a_refusal_is_reported_and_retried_immediately_after_a_relevant_change() {
     let mut machine = machine();
     let now = Instant::ZERO;
     named(&mut machine, now, &[candidate(1)]);
@@ -551,7 +551,7 @@ fn difference() -> Difference {
 }
 
 #[test]
-fn a_producer_of_an_unreadable_type_is_known_and_another_takes_its_place() {
+fn an_incompatible_producer_is_reported_and_replaced() {
     let mut machine = choosy(1);
     let now = Instant::ZERO;
     let asked = named(&mut machine, now, &[candidate(1), candidate(2)]);
@@ -582,7 +582,7 @@ fn a_producer_of_an_unreadable_type_is_known_and_another_takes_its_place() {
 }
 
 #[test]
-fn a_closed_consumer_leaves_all_and_does_nothing_more() {
+fn a_closed_consumer_unsubscribes_and_ignores_further_input() {
     let mut machine = machine();
     let now = Instant::ZERO;
     named(&mut machine, now, &[candidate(1), candidate(2)]);

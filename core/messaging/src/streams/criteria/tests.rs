@@ -44,7 +44,7 @@ fn order(state: State) -> Order {
 }
 
 #[test]
-fn comparisons_find_their_fields_and_nothing_else() {
+fn comparisons_match_only_their_fields() {
     let field = Criteria::field;
     let table = [
         (field("symbol").is("ACME"), true),
@@ -98,7 +98,7 @@ fn comparisons_find_their_fields_and_nothing_else() {
 }
 
 #[test]
-fn variants_are_names_of_what_lies_in_them() {
+fn variant_names_address_their_contents() {
     let field = Criteria::field;
     let by = field("state.Filled.by").is("desk");
     assert!(by.selects(&order(State::Filled { by: "desk" })));
@@ -119,7 +119,7 @@ fn variants_are_names_of_what_lies_in_them() {
 }
 
 #[test]
-fn bytes_are_compared_whole_and_the_unknown_satisfies_no_comparison() {
+fn raw_bytes_are_compared_whole_and_opaque_messages_satisfy_no_comparison() {
     assert!(
         Criteria::field("")
             .starts_with("eu/")
@@ -136,7 +136,7 @@ fn bytes_are_compared_whole_and_the_unknown_satisfies_no_comparison() {
 }
 
 #[test]
-fn what_is_too_large_is_refused_by_both_ends() {
+fn oversized_criteria_are_rejected_by_both_sides() {
     let one = || Criteria::field("a").is(1);
     let many = |count: usize| (1..count).fold(one(), |criteria, _| criteria | one());
     // Each term adds a comparison, and each term except the first adds an operator.
@@ -226,7 +226,7 @@ fn truth(flags: [bool; 3], program: &[u8]) -> bool {
 
 proptest! {
     #[test]
-    fn connectives_are_those_of_logic((criteria, program) in formulas(), flags: [bool; 3]) {
+    fn operators_follow_boolean_logic((criteria, program) in formulas(), flags: [bool; 3]) {
         let message = (flags[0], flags[1], flags[2]);
         prop_assert_eq!(criteria.selects(&message), truth(flags, &program));
     }

@@ -179,7 +179,7 @@ fn a_late_consumer_joins_the_live_queue_after_the_last_retained_message() {
 
 #[cfg(feature = "testing")]
 #[test]
-fn deliberate_bugs_are_noticed() {
+fn deliberate_bugs_are_detected() {
     use smalti_base::Mutant;
     let noticed_by: [(Mutant, fn(Buffer)); 1] = [(
         Mutant::PlaceBeforeCaughtUp,

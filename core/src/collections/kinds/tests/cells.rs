@@ -64,18 +64,18 @@ fn of_cell() -> BoxedStrategy<CellOperation<u16>> {
 
 proptest! {
     #[test]
-    fn a_cell_does_what_an_option_does(steps in steps::<CellModel>(of_cell())) {
+    fn cell_matches_option_model(steps in steps::<CellModel>(of_cell())) {
         check::<CellModel>(steps)?;
     }
 
     #[test]
-    fn of_all_writes_the_first_decides(steps in steps::<OnceModel>((0..9_u16).prop_map(OnceOperation::Write).boxed())) {
+    fn first_write_to_once_wins(steps in steps::<OnceModel>((0..9_u16).prop_map(OnceOperation::Write).boxed())) {
         check::<OnceModel>(steps)?;
     }
 }
 
 #[test]
-fn what_is_read_is_what_was_written() {
+fn reads_return_the_written_values() {
     let (cell, once) = (CellModel(Some(7)).expected(), OnceModel(Some(7)).expected());
     assert_eq!((cell.read(), cell.is_empty()), (Some(&7), false));
     assert_eq!((once.read(), once.is_empty()), (Some(&7), false));

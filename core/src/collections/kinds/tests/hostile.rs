@@ -15,7 +15,7 @@ use crate::collections::kinds::{Cell, Map, Once, PriorityQueue, Vec as Items};
 type Prices = Map<String, u16>;
 
 #[test]
-fn a_batch_is_applied_whole_or_not_at_all() {
+fn batch_is_atomic() {
     let mut machine = Machine::<Items<u8>>::default();
     let operations = [
         VecOperation::PushBack(1),
@@ -33,7 +33,7 @@ fn a_batch_is_applied_whole_or_not_at_all() {
 }
 
 #[test]
-fn operations_that_cannot_be_read_change_nothing() {
+fn malformed_operations_change_nothing() {
     let mut machine = Machine::<Prices>::default();
     let good = command::<Prices>(&[MapOperation::Insert("a".to_owned(), 1)]);
     let cut = Command {
@@ -59,7 +59,7 @@ fn operations_that_cannot_be_read_change_nothing() {
 }
 
 #[test]
-fn chunks_of_something_else_are_refused() {
+fn malformed_snapshots_are_rejected() {
     let mut machine = Machine::<Prices>::default();
     let entries = ["a", "b", "c"].map(|key| (key.to_owned(), 1));
     machine.apply(
@@ -107,7 +107,7 @@ fn chunks_of_something_else_are_refused() {
 }
 
 #[test]
-fn a_queue_is_restored_only_from_what_a_queue_can_hold() {
+fn invalid_queue_snapshots_are_rejected() {
     type Queue = PriorityQueue<u8, u8, ()>;
     let entry = |priority, key| QueueItem::Entry(priority, key, ());
     let table = [
@@ -147,7 +147,7 @@ fn no_chunk_is_longer_than_two_commands() {
 }
 
 #[test]
-fn short_items_are_counted() {
+fn chunks_are_limited_by_item_count() {
     let mut machine = Machine::<Items<()>>::default();
     let items = VecOperation::Extend(vec![(); 70_000]);
     machine.apply(Index(1), &command::<Items<()>>(&[items]));
@@ -167,7 +167,7 @@ enum Nested {
 }
 
 #[test]
-fn values_that_nest_without_end_are_refused() {
+fn deeply_nested_values_are_rejected() {
     // A deeply nested cell value. Each level takes one byte as a box, or two as a sequence.
     for (branch, byte_max) in [(&[1][..], 4 << 20), (&[2, 1], 2 << 20)] {
         let deep = [branch.repeat(byte_max), vec![0]].concat();
@@ -183,7 +183,7 @@ fn values_that_nest_without_end_are_refused() {
 }
 
 #[test]
-fn values_nest_as_deep_as_is_said() {
+fn values_can_nest_to_the_documented_depth() {
     let deep = (0..80).fold(Nested::Leaf, |inside, _| {
         Nested::Branches(vec![Nested::Branch(Box::new(inside))])
     });
@@ -196,7 +196,7 @@ fn values_nest_as_deep_as_is_said() {
 }
 
 #[test]
-fn sequences_of_nothing_do_not_last_for_ever() {
+fn long_sequences_of_zero_sized_items_are_rejected() {
     let endless = wire::encode(&(8_u8, u64::MAX)).unwrap();
     let mut machine = Machine::<Items<()>>::default();
     let outcome = machine.apply(Index(1), &raw::<Items<()>>(1, &endless));
@@ -221,7 +221,7 @@ fn repeat<C: Written<Operation: Clone>>(
 }
 
 #[test]
-fn what_a_batch_gives_is_no_longer_than_a_command() {
+fn batch_results_are_limited_to_the_command_size() {
     let text = "x".repeat(1 << 20);
     let lose = || MapOperation::CompareExchange {
         key: 1_u8,
@@ -261,7 +261,7 @@ impl Clone for Copied {
 }
 
 #[test]
-fn changes_are_kept_by_what_is_in_them() {
+fn history_accounts_for_the_size_of_changes() {
     type Queue<K, V> = PriorityQueue<u32, K, V>;
     fn all<K: smalti_collections::Key, V: Value>(
         operations: impl IntoIterator<Item = QueueOperation<u32, K, V>>,

@@ -52,7 +52,7 @@ fn key(rng: &mut ChaCha8Rng) -> String {
 }
 
 #[test]
-fn a_large_map_does_what_a_b_tree_map_does() {
+fn large_map_matches_btree_map() {
     check_large::<MapModel>(4_000, |rng| {
         let value = rng.random_range(0..3);
         match rng.random_range(0..100) {
@@ -70,7 +70,7 @@ fn a_large_map_does_what_a_b_tree_map_does() {
 }
 
 #[test]
-fn a_large_set_does_what_a_b_tree_set_does() {
+fn large_set_matches_btree_set() {
     check_large::<SetModel>(4_000, |rng| match rng.random_range(0..100) {
         0..50 => SetOperation::Insert(key(rng)),
         50..54 => SetOperation::Extend(many(rng, key)),
@@ -80,7 +80,7 @@ fn a_large_set_does_what_a_b_tree_set_does() {
 }
 
 #[test]
-fn a_large_vec_does_what_a_vec_does() {
+fn large_vec_matches_std_vec() {
     check_large::<VecModel>(8_000, |rng| {
         let item = rng.random_range(0..u16::MAX);
         // Some indexes are out of bounds.
@@ -100,7 +100,7 @@ fn a_large_vec_does_what_a_vec_does() {
 }
 
 #[test]
-fn a_large_queue_does_what_a_sorted_list_does() {
+fn large_queue_matches_sorted_list() {
     check_large::<QueueModel>(3_000, |rng| {
         let (priority, value) = (rng.random_range(0..=u8::MAX), rng.random_range(0..3));
         let entry = |rng: &mut ChaCha8Rng| (rng.random_range(0..=u8::MAX), key(rng), 0);

@@ -83,12 +83,12 @@ fn operations() -> BoxedStrategy<Operation<String, u16>> {
 
 proptest! {
     #[test]
-    fn a_map_does_what_a_b_tree_map_does(steps in steps::<MapModel>(operations())) {
+    fn map_matches_btree_map(steps in steps::<MapModel>(operations())) {
         check::<MapModel>(steps)?;
     }
 
     #[test]
-    fn ranges_are_those_of_a_b_tree_map(keys in prop::collection::btree_set(0..50_u8, 0..30), a in 0..50_u8, b in 0..50_u8) {
+    fn ranges_match_btree_map(keys in prop::collection::btree_set(0..50_u8, 0..30), a in 0..50_u8, b in 0..50_u8) {
         let map: Map<u8, ()> = holding(keys.iter().map(|key| (key, ()))).unwrap();
         let in_range = |start, end| map.range((start, end)).map(|(key, ())| *key).collect::<Vec<_>>();
         use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -104,7 +104,7 @@ proptest! {
 }
 
 #[test]
-fn what_is_read_is_what_was_written() {
+fn reads_return_the_written_values() {
     let map: Map<String, i32> = holding([("a", 1), ("b", 2), ("c", 3)]).unwrap();
     assert_eq!((map.len(), map.is_empty()), (3, false));
     assert_eq!((map.get("b"), map.get("d")), (Some(&2), None));

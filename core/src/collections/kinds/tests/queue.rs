@@ -176,13 +176,13 @@ fn operations() -> BoxedStrategy<Operation<u8, String, u16>> {
 
 proptest! {
     #[test]
-    fn a_queue_does_what_a_sorted_list_does(steps in steps::<QueueModel>(operations())) {
+    fn queue_matches_sorted_list(steps in steps::<QueueModel>(operations())) {
         check::<QueueModel>(steps)?;
     }
 }
 
 #[test]
-fn a_queue_that_is_full_gives_up_the_lowest_priorities() {
+fn full_queue_evicts_the_lowest_priorities() {
     let mut machine = Machine::<Queue>::default();
     let insert = |priority, key: &str| Operation::Insert(priority, key.to_owned(), 0_u16);
     let capacity = |most| vec![Operation::SetCapacity(most)];
@@ -237,7 +237,7 @@ impl Ord for Counted {
 }
 
 #[test]
-fn a_range_is_found_without_looking_at_what_is_beside_it() {
+fn remove_range_does_not_scan_the_queue() {
     type Queue = PriorityQueue<Counted, u32, ()>;
     let mut machine = Machine::<Queue>::default();
     let entries = (0..10_000).map(|n| (Counted(n), n, ()));
@@ -273,7 +273,7 @@ fn a_range_is_found_without_looking_at_what_is_beside_it() {
 }
 
 #[test]
-fn what_is_read_is_what_was_written() {
+fn reads_return_the_written_values() {
     let entries = [("a", (3, 10)), ("b", (1, 20)), ("c", (3, 30))];
     let model = QueueModel {
         entries: entries.map(|(key, entry)| (key.to_owned(), entry)).into(),

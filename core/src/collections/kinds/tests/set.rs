@@ -63,18 +63,18 @@ fn operations() -> BoxedStrategy<Operation<String>> {
 
 proptest! {
     #[test]
-    fn a_set_does_what_a_b_tree_set_does(steps in steps::<SetModel>(operations())) {
+    fn set_matches_btree_set(steps in steps::<SetModel>(operations())) {
         check::<SetModel>(steps)?;
     }
 
     #[test]
-    fn subsets_are_those_of_b_tree_sets(a in prop::collection::btree_set(0..6_u8, 0..6), b in prop::collection::btree_set(0..6_u8, 0..6)) {
+    fn is_subset_matches_btree_set(a in prop::collection::btree_set(0..6_u8, 0..6), b in prop::collection::btree_set(0..6_u8, 0..6)) {
         prop_assert_eq!(of(a.clone()).is_subset(&of(b.clone())), a.is_subset(&b));
     }
 }
 
 #[test]
-fn what_is_read_is_what_was_written() {
+fn reads_return_the_written_values() {
     let set = of(BTreeSet::from(["a".to_owned(), "b".to_owned()]));
     assert_eq!((set.len(), set.is_empty()), (2, false));
     assert!(set.contains("a") && !set.contains("c"));

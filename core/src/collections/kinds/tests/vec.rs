@@ -99,13 +99,13 @@ fn operations() -> BoxedStrategy<Operation<u16>> {
 
 proptest! {
     #[test]
-    fn a_vec_does_what_a_vec_does(steps in steps::<VecModel>(operations())) {
+    fn vec_matches_std_vec(steps in steps::<VecModel>(operations())) {
         check::<VecModel>(steps)?;
     }
 }
 
 #[test]
-fn what_is_read_is_what_was_written() {
+fn reads_return_the_written_values() {
     let items = VecModel(vec![3, 1, 4, 1]).expected();
     assert_eq!((items.len(), items.is_empty()), (4, false));
     assert_eq!((items.front(), items.back()), (Some(&3), Some(&1)));

@@ -412,7 +412,7 @@ proptest! {
     }
 
     #[test]
-    fn members_of_all_versions_refuse_the_same_bytes(
+    fn members_of_all_versions_reject_the_same_bytes(
         numbers in prop::collection::vec(0..6_u8, 1..5),
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..4),
     ) {
@@ -453,7 +453,7 @@ fn one<C: Collection, R>(ask: impl FnOnce(&mut Batch<C>) -> R) -> (Batch<C>, R) 
 }
 
 #[test]
-fn who_knows_less_exchanges_what_it_sees() {
+fn older_version_exchanges_using_the_fields_it_knows() {
     let kinds = [
         Any::new::<Orders<first::Order>>(),
         Any::new::<Orders<second::Order>>(),
@@ -482,7 +482,7 @@ fn who_knows_less_exchanges_what_it_sees() {
 }
 
 #[test]
-fn what_one_version_cannot_read_stops_it_alone() {
+fn undecodable_value_stops_only_the_affected_version() {
     let mut members = [
         Any::new::<Orders<first::Order>>(),
         Any::new::<Orders<second::Order>>(),
@@ -522,7 +522,7 @@ fn what_one_version_cannot_read_stops_it_alone() {
 }
 
 #[test]
-fn other_keys_are_refused_and_named() {
+fn different_key_types_are_rejected_and_described() {
     mod ours {
         use super::{Deserialize, Serialize};
         #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -582,7 +582,7 @@ fn a_value_that_is_not_equal_to_itself_is_exchanged() {
 }
 
 #[test]
-fn a_value_that_nests_as_deep_as_may_be_is_read_by_other_versions() {
+fn value_at_the_nesting_limit_is_decoded_by_other_versions() {
     /// A version of `Tree` with an additional variant.
     mod grown {
         use super::{Deserialize, Serialize};
@@ -633,7 +633,7 @@ mod strict {
 }
 
 #[test]
-fn who_takes_fewer_values_of_the_same_type_stops_and_no_other() {
+fn stricter_type_with_the_same_schema_stops_only_its_member() {
     let (write, _) = one::<Cell<String>, _>(|it| it.write("nobody".to_owned()));
     let types = Cell::<String>::types();
     let command = write

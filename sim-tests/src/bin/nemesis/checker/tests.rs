@@ -53,7 +53,7 @@ fn finds(expected: &str, change: impl FnOnce(&mut Vec<(u32, Event)>)) -> Finding
 }
 
 #[test]
-fn a_sound_history_passes_and_is_counted() {
+fn valid_history_passes_and_is_counted() {
     let findings = judge(sound());
     assert_eq!(findings.wrong, [""; 0]);
     assert_eq!((findings.operations, findings.acknowledged), (7, 4));
@@ -61,7 +61,7 @@ fn a_sound_history_passes_and_is_counted() {
 }
 
 #[test]
-fn an_acknowledged_value_that_one_client_lacks_at_the_end_is_lost() {
+fn acknowledged_value_missing_from_a_final_read_is_lost() {
     let findings = finds("client 2 is missing acknowledged writes: 1 values (11)", |events| {
         events[15].1 = Event::Read(3, vec![(10, 10), (20, 21)]);
     });
@@ -69,7 +69,7 @@ fn an_acknowledged_value_that_one_client_lacks_at_the_end_is_lost() {
 }
 
 #[test]
-fn a_value_that_nobody_wrote_is_found() {
+fn unwritten_value_is_detected() {
     finds("never written: 1 values (99)", |events| {
         events[4].1 = Event::Read(1, vec![(10, 10), (20, 20), (99, 99)]);
         // The value remains present, so that there is no other violation.
@@ -79,7 +79,7 @@ fn a_value_that_nobody_wrote_is_found() {
 }
 
 #[test]
-fn a_strong_read_that_misses_what_was_acknowledged_before_is_stale() {
+fn strong_read_that_misses_an_acknowledged_write_is_stale() {
     let findings = finds("missed by a strong read although previously visible: 1", |it| {
         it[4].1 = Event::Read(1, vec![(20, 20)]);
     });
@@ -87,7 +87,7 @@ fn a_strong_read_that_misses_what_was_acknowledged_before_is_stale() {
 }
 
 #[test]
-fn a_strong_read_that_goes_back_behind_an_earlier_one_is_stale() {
+fn strong_read_that_misses_a_previously_read_value_is_stale() {
     finds("missed by a strong read", |events| {
         // The first read returned 20 before its write was acknowledged, but this read does not
         // return it.
@@ -100,7 +100,7 @@ fn a_strong_read_that_goes_back_behind_an_earlier_one_is_stale() {
 }
 
 #[test]
-fn a_refused_write_that_was_made_is_found() {
+fn rejected_write_that_took_effect_is_detected() {
     finds("the write was rejected: 1 values (21)", |events| {
         events[10].1 = Event::Refused(21, "timed out".to_owned());
         // Without this write, the client would not have resumed writing.
@@ -114,14 +114,14 @@ fn a_refused_write_that_was_made_is_found() {
 }
 
 #[test]
-fn a_write_that_was_made_twice_is_found() {
+fn write_that_was_applied_twice_is_detected() {
     finds("written twice: 1 values (10)", |events| {
         events[2].1 = Event::Repeated(10);
     });
 }
 
 #[test]
-fn who_does_not_write_again_is_stuck() {
+fn stuck_client_is_detected() {
     finds("client 2 never resumed writing", |events| {
         events[10].1 = Event::Unknown(21, "timed out".to_owned());
     });
@@ -134,7 +134,7 @@ fn who_does_not_write_again_is_stuck() {
 }
 
 #[test]
-fn who_writes_again_too_late_is_told() {
+fn client_that_resumes_too_late_is_detected() {
     let findings = judge_within(Duration::from_secs(3), sound());
     assert_eq!(
         findings.wrong,
@@ -143,7 +143,7 @@ fn who_writes_again_too_late_is_told() {
 }
 
 #[test]
-fn who_was_started_and_never_wrote_is_stuck() {
+fn client_that_never_writes_is_detected() {
     let mut events = sound();
     events.insert(0, (3, Event::Started));
     let wrong = judge(events).wrong;
@@ -152,7 +152,7 @@ fn who_was_started_and_never_wrote_is_stuck() {
 }
 
 #[test]
-fn a_client_whose_process_has_ended_need_not_come_back() {
+fn exited_client_need_not_resume() {
     let mut events = sound();
     events.truncate(9);
     events.splice(
@@ -169,7 +169,7 @@ fn a_client_whose_process_has_ended_need_not_come_back() {
 }
 
 #[test]
-fn a_run_in_which_nobody_writes_fails() {
+fn run_without_clients_fails() {
     let findings = judge(vec![(0, Event::Healed), (0, Event::Stop)]);
     assert_eq!(findings.wrong, ["no client is running at the end"]);
 }

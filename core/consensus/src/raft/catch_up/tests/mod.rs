@@ -14,7 +14,7 @@ use crate::{Config, Entry, Index, Message, Payload, Term};
 const LIMIT: Duration = Duration::from_secs(600);
 
 #[test]
-fn parts_of_a_snapshot_are_waited_for_longer_than_entries() {
+fn snapshot_requests_have_their_own_timeout() {
     let config = Config {
         fetch_timeout: millis(2_000),
         snapshot_request_timeout: millis(7_000),
@@ -35,7 +35,7 @@ fn parts_of_a_snapshot_are_waited_for_longer_than_entries() {
 }
 
 #[test]
-fn a_gap_is_filled_from_all_others_and_the_leader_is_spared() {
+fn followers_serve_the_gap_instead_of_the_leader() {
     let truth = truth(20_000);
     let sources = (1..=4).map(|number| Source::new(number, &truth, 1, 20_000));
     let mut world = World::new(1, &truth, 10, true, 1, sources.collect());
@@ -58,7 +58,7 @@ fn a_gap_is_filled_from_all_others_and_the_leader_is_spared() {
 }
 
 #[test]
-fn a_leader_without_other_members_serves_all() {
+fn leader_serves_everything_if_it_is_the_only_source() {
     let truth = truth(3_000);
     let mut world = World::new(
         1,
@@ -74,7 +74,7 @@ fn a_leader_without_other_members_serves_all() {
 }
 
 #[test]
-fn the_leader_serves_only_what_nobody_else_has() {
+fn leader_serves_only_entries_that_no_follower_has() {
     let truth = truth(8_000);
     let sources = vec![
         Source::new(1, &truth, 1, 8_000),
@@ -92,7 +92,7 @@ fn the_leader_serves_only_what_nobody_else_has() {
 }
 
 #[test]
-fn a_source_that_is_behind_is_asked_again_when_it_has_come_further() {
+fn lagging_source_is_retried_after_it_advances() {
     let truth = truth(10_000);
     let slow = Faults {
         delay: (400, 400),
@@ -134,7 +134,7 @@ fn the_target_moves_with_the_leader() {
 }
 
 #[test]
-fn what_came_by_other_means_is_not_handed_over() {
+fn entries_obtained_by_other_means_are_not_yielded() {
     let truth = truth(3_000);
     let sources = vec![Source::new(1, &truth, 1, 3_000)];
     let mut world = World::new(1, &truth, 0, true, 1, sources);
@@ -146,7 +146,7 @@ fn what_came_by_other_means_is_not_handed_over() {
 }
 
 #[test]
-fn pieces_of_a_source_that_stalls_go_to_others() {
+fn ranges_of_a_stalled_source_are_reassigned() {
     let truth = truth(20_000);
     let stalls = Faults {
         stalls: Some((at(12), at(1_000_000))),
@@ -164,7 +164,7 @@ fn pieces_of_a_source_that_stalls_go_to_others() {
 }
 
 #[test]
-fn a_silent_source_keeps_nobody_waiting_for_long() {
+fn unresponsive_source_causes_only_a_short_delay() {
     let truth = truth(100_000);
     let silent = Faults {
         stalls: Some((at(0), at(1_000_000))),
@@ -179,7 +179,7 @@ fn a_silent_source_keeps_nobody_waiting_for_long() {
 }
 
 #[test]
-fn an_answer_that_comes_late_is_still_taken() {
+fn late_response_is_accepted() {
     let truth = truth(200);
     let slow = Faults {
         delay: (1_500, 1_500),
@@ -192,7 +192,7 @@ fn an_answer_that_comes_late_is_still_taken() {
 }
 
 #[test]
-fn pieces_of_a_source_that_vanishes_go_to_others_at_once() {
+fn ranges_of_a_disconnected_source_are_reassigned_immediately() {
     let truth = truth(4_000);
     let vanishes = Faults {
         delay: (100, 100),
@@ -208,7 +208,7 @@ fn pieces_of_a_source_that_vanishes_go_to_others_at_once() {
 }
 
 #[test]
-fn a_source_in_another_incarnation_is_another_source() {
+fn new_incarnation_is_a_new_source() {
     let truth = truth(2_000);
     let lies = Faults {
         lie: Some(|answer| {
@@ -308,7 +308,7 @@ const LIES: [Lie; 11] = [
 ];
 
 #[test]
-fn a_source_that_lies_is_not_asked_again() {
+fn dishonest_source_is_not_used_again() {
     for (what, lie) in LIES {
         let truth = truth(400);
         let lies = Faults {
@@ -327,7 +327,7 @@ fn a_source_that_lies_is_not_asked_again() {
 }
 
 #[test]
-fn terms_that_fall_from_piece_to_piece_drop_the_source() {
+fn decreasing_terms_across_ranges_drop_the_source() {
     let gap = Gap {
         generation: world::generation(),
         have: Index(1_099),
@@ -369,7 +369,7 @@ fn terms_that_fall_from_piece_to_piece_drop_the_source() {
 }
 
 #[test]
-fn what_was_not_asked_for_is_ignored() {
+fn unsolicited_responses_are_ignored() {
     let truth = truth(5_000);
     let sources = vec![
         Source::new(1, &truth, 1, 5_000),
@@ -411,7 +411,7 @@ fn what_was_not_asked_for_is_ignored() {
 }
 
 #[test]
-fn without_anybody_honest_a_new_catch_up_is_needed() {
+fn catch_up_fails_without_an_honest_source() {
     let truth = truth(400);
     let lies = Faults {
         lie: Some(LIES[0].1),

@@ -62,7 +62,7 @@ fn only_committed_entries_are_served() {
 
 #[cfg(feature = "testing")]
 #[test]
-fn a_mutant_serves_what_is_not_committed() {
+fn mutant_serves_uncommitted_entries() {
     let config = crate::Config {
         mutant: Some(smalti_base::Mutant::UncommittedServed),
         ..config()
@@ -76,7 +76,7 @@ fn a_mutant_serves_what_is_not_committed() {
 }
 
 #[test]
-fn what_is_no_longer_there_is_said_to_be_gone() {
+fn compacted_entries_are_reported_as_unavailable() {
     let source = Source::new(1, &truth(100), 50, 100);
     for first in [0, 1, 49] {
         let answer = fetch(&config(), &source, Index(first), Index(100));
@@ -124,7 +124,7 @@ fn a_reply_is_limited_in_entries_and_bytes() {
 }
 
 #[test]
-fn an_empty_shelf_has_nothing() {
+fn empty_cache_serves_nothing() {
     let mut shelf = shelf();
     let answer = shelf.manifest(at(0), peer(1));
     assert_eq!(answer, Message::Manifest(None));
@@ -155,7 +155,7 @@ fn a_snapshot_stays_while_it_is_fetched() {
 }
 
 #[test]
-fn of_two_snapshots_in_transfer_the_older_stays_beside_the_latest() {
+fn older_of_two_fetched_snapshots_is_retained_with_the_latest() {
     let mut shelf = shelf();
     shelf.put(at(0), Arc::new(snapshot(100, 2, None)));
     shelf.manifest(at(0), peer(1));
@@ -175,7 +175,7 @@ fn of_two_snapshots_in_transfer_the_older_stays_beside_the_latest() {
 }
 
 #[test]
-fn a_pin_lasts_while_entries_after_the_snapshot_are_fetched_and_moves_with_them() {
+fn fetching_entries_renews_and_advances_the_pin() {
     let mut shelf = shelf();
     shelf.put(at(0), Arc::new(snapshot(100, 2, None)));
     shelf.manifest(at(0), peer(1));
@@ -191,7 +191,7 @@ fn a_pin_lasts_while_entries_after_the_snapshot_are_fetched_and_moves_with_them(
 }
 
 #[test]
-fn who_restores_for_long_finds_the_log_above_its_snapshot_in_the_end() {
+fn slow_restore_eventually_finds_the_log_after_its_snapshot() {
     for restoring in [1, 19_000, 21_000, 300_000, 3_600_000] {
         let mut shelf = shelf();
         let mut now = 0;

@@ -30,7 +30,7 @@ fn lying(lie: fn(&mut Message)) -> Faults {
 }
 
 #[test]
-fn where_entries_are_gone_a_snapshot_comes_first() {
+fn snapshot_is_fetched_if_entries_are_compacted() {
     let sources = (1..=4).map(|number| compacted(number, 5_000, None));
     let mut world = world(true, sources.collect());
     assert!(world.run(LIMIT));
@@ -75,7 +75,7 @@ fn the_newest_manifest_is_taken() {
 }
 
 #[test]
-fn the_leader_gives_the_snapshot_that_nobody_else_has() {
+fn leader_serves_a_snapshot_that_no_follower_has() {
     let truth = truth(8_000);
     let sources = vec![
         compacted(1, 6_000, None),
@@ -88,7 +88,7 @@ fn the_leader_gives_the_snapshot_that_nobody_else_has() {
 }
 
 #[test]
-fn chunks_that_differ_from_member_to_member_come_from_one() {
+fn non_canonical_chunks_come_from_one_source() {
     let sources = (1..=4).map(|number| compacted(number, 5_000, Some(number)));
     let mut world = world(false, sources.collect());
     assert!(world.run(LIMIT));
@@ -104,7 +104,7 @@ fn chunks_that_differ_from_member_to_member_come_from_one() {
 }
 
 #[test]
-fn members_that_name_the_same_chunks_share_the_work_in_any_case() {
+fn sources_with_equal_manifests_share_the_load() {
     let sources = (1..=3).map(|number| compacted(number, 5_000, None));
     let mut world = world(false, sources.collect());
     assert!(world.run(LIMIT));
@@ -114,7 +114,7 @@ fn members_that_name_the_same_chunks_share_the_work_in_any_case() {
 }
 
 #[test]
-fn a_chunk_that_is_not_the_one_named_drops_its_source() {
+fn chunk_with_a_wrong_digest_drops_its_source() {
     // The state machine claims to be canonical, but is not.
     let sources = vec![
         compacted(1, 5_000, None),
@@ -152,7 +152,7 @@ fn a_chunk_that_is_too_long_drops_its_source() {
 }
 
 #[test]
-fn a_manifest_that_cannot_be_drops_its_source() {
+fn invalid_manifest_drops_its_source() {
     let lies: [Lie; 6] = [
         ("index out of range", |answer| {
             if let Message::Manifest(Some(manifest)) = answer {
@@ -200,7 +200,7 @@ fn a_manifest_that_cannot_be_drops_its_source() {
 }
 
 #[test]
-fn a_snapshot_that_is_lost_on_the_way_is_replaced_and_equal_chunks_are_kept() {
+fn lost_snapshot_is_replaced_and_equal_chunks_are_reused() {
     let sources = vec![compacted(1, 4_000, None)];
     let mut world = world(true, sources);
     while world.source(1).chunks().len() < 14 {
@@ -233,7 +233,7 @@ fn a_snapshot_that_is_lost_on_the_way_is_replaced_and_equal_chunks_are_kept() {
 }
 
 #[test]
-fn when_the_only_holder_vanishes_another_snapshot_is_taken() {
+fn another_snapshot_is_fetched_if_the_only_holder_disconnects() {
     let vanishes = Faults {
         vanishes: Some((at(35), at(1_000_000))),
         ..Faults::default()
@@ -249,7 +249,7 @@ fn when_the_only_holder_vanishes_another_snapshot_is_taken() {
 }
 
 #[test]
-fn when_the_only_holder_falls_silent_another_snapshot_is_taken() {
+fn another_snapshot_is_fetched_if_the_only_holder_stalls() {
     let silent = Faults {
         stalls: Some((at(35), at(1_000_000))),
         ..Faults::default()
@@ -264,7 +264,7 @@ fn when_the_only_holder_falls_silent_another_snapshot_is_taken() {
 }
 
 #[test]
-fn until_there_is_a_snapshot_it_is_asked_for_now_and_then() {
+fn manifest_request_is_retried_until_a_snapshot_exists() {
     let truth = truth(8_000);
     let mut world = world(true, vec![Source::new(1, &truth, 5_001, 8_000)]);
     assert!(!world.run(Duration::from_secs(10)));
@@ -278,7 +278,7 @@ fn until_there_is_a_snapshot_it_is_asked_for_now_and_then() {
 }
 
 #[test]
-fn who_lacked_a_snapshot_may_have_it_later() {
+fn source_that_lacked_a_snapshot_is_retried() {
     let mut world = world(
         true,
         vec![compacted(1, 5_000, None), compacted(2, 5_000, None)],
@@ -309,7 +309,7 @@ fn who_lacked_a_snapshot_may_have_it_later() {
 }
 
 #[test]
-fn a_snapshot_that_came_too_late_is_given_up() {
+fn obsolete_snapshot_is_abandoned() {
     let mut world = world(true, vec![compacted(1, 5_000, None)]);
     while world.source(1).chunks().len() < 5 {
         assert!(world.step());
@@ -352,7 +352,7 @@ fn gets_through(is_pinning: bool) -> (bool, World) {
 }
 
 #[test]
-fn a_member_slower_than_compaction_gets_through() {
+fn member_slower_than_compaction_catches_up() {
     let (is_through, world) = gets_through(true);
     assert!(is_through, "at {} with {}", world.now, world.have);
     assert_eq!(world.restored.len(), 1);

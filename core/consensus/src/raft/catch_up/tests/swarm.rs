@@ -70,7 +70,7 @@ fn random_world(seed: u64) -> World {
 }
 
 #[test]
-fn whatever_goes_wrong_the_end_is_the_log() {
+fn catch_up_completes_under_random_faults() {
     let mut restored = 0;
     let mut without_leader = 0;
     for seed in 0..SEEDS {
@@ -95,7 +95,7 @@ fn whatever_goes_wrong_the_end_is_the_log() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_run() {
+fn runs_are_deterministic() {
     let mut all = Vec::new();
     for seed in 0..20 {
         let [first, second] = [seed, seed].map(|seed| {

@@ -43,7 +43,7 @@ proptest! {
     /// subscription ends when its producer is no longer accepted, and the events match the active
     /// subscriptions.
     #[test]
-    fn one_attempt_per_wanted_producer_and_events_that_agree(
+    fn each_accepted_producer_has_one_attempt_and_events_are_consistent(
         steps in steps(),
         max_producers in prop::option::of(1..4usize),
     ) {

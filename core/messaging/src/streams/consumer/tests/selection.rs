@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn the_best_producers_are_asked_and_who_fails_is_replaced_by_the_next_best() {
+fn the_best_producers_are_selected_and_a_failed_one_is_replaced() {
     let mut machine = choosy(2);
     let mut now = Instant::ZERO;
     let all = [
@@ -45,7 +45,7 @@ fn the_best_producers_are_asked_and_who_fails_is_replaced_by_the_next_best() {
 }
 
 #[test]
-fn a_producer_that_lets_wait_is_replaced_and_may_come_back_for_the_worst() {
+fn a_full_producer_is_replaced_and_later_displaces_the_worst_one() {
     let mut machine = choosy(1);
     let now = Instant::ZERO;
     named(&mut machine, now, &[at_cost(1, 10), at_cost(2, 20)]);
@@ -75,7 +75,7 @@ fn a_producer_that_lets_wait_is_replaced_and_may_come_back_for_the_worst() {
 }
 
 #[test]
-fn a_consumer_goes_over_only_to_who_is_clearly_better_twice_in_a_row() {
+fn a_switch_requires_a_better_producer_in_two_consecutive_reviews() {
     let mut machine = choosy(1);
     let mut now = Instant::ZERO;
     named(&mut machine, now, &[candidate(1)]);
@@ -119,7 +119,7 @@ fn a_consumer_goes_over_only_to_who_is_clearly_better_twice_in_a_row() {
 }
 
 #[test]
-fn a_switch_that_fails_leaves_everything_as_it_is() {
+fn a_failed_switch_retains_the_current_subscription() {
     let mut machine = choosy(1);
     let mut now = Instant::ZERO;
     named(&mut machine, now, &[at_cost(1, 10)]);
@@ -141,7 +141,7 @@ fn a_switch_that_fails_leaves_everything_as_it_is() {
 }
 
 #[test]
-fn a_producer_that_is_too_far_away_is_left_and_one_that_is_about_to_end_is_not() {
+fn an_out_of_range_producer_is_left_but_a_closing_one_is_not() {
     let mut machine = machine();
     let now = Instant::ZERO;
     named(&mut machine, now, &[candidate(1), candidate(2)]);
@@ -167,7 +167,7 @@ fn a_producer_that_is_too_far_away_is_left_and_one_that_is_about_to_end_is_not()
 }
 
 #[test]
-fn equal_producers_are_chosen_by_lot() {
+fn ties_between_producers_are_broken_randomly() {
     let chosen: BTreeSet<PeerId> = (0..20)
         .map(|seed| {
             let config = Config {

@@ -47,7 +47,7 @@ impl Ord for Fruit {
 }
 
 #[test]
-fn a_key_that_has_no_order_is_not_sent() {
+fn unordered_key_is_not_sent() {
     type Queue = PriorityQueue<Price, u8, u8>;
     let unordered = [
         one::<Queue, _>(|it| {
@@ -76,7 +76,7 @@ fn a_key_that_has_no_order_is_not_sent() {
 }
 
 #[test]
-fn who_cannot_order_what_others_can_stops_and_no_other() {
+fn member_that_cannot_order_a_valid_key_stops_alone() {
     /// A version of `Price` with a total order.
     mod mended {
         use super::{Deserialize, Ordering, Serialize};
@@ -106,7 +106,7 @@ fn who_cannot_order_what_others_can_stops_and_no_other() {
 }
 
 #[test]
-fn keys_that_have_no_order_together_are_refused_by_all_alike() {
+fn incomparable_keys_are_rejected_by_all_members() {
     fn mixed<C: Collection>(put: fn(&mut Batch<C>, Fruit), len: fn(C) -> usize) {
         let mut members = Members::new([Any::new::<C>(), Any::new::<C>()]);
         let commit = |members: &mut Members, fruits: &[Fruit]| {
