@@ -26,7 +26,9 @@ struct File {
 
 fn root() -> PathBuf {
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let root = package.parent().expect("the package should be inside the workspace");
+    let root = package
+        .parent()
+        .expect("the package should be inside the workspace");
     root.to_owned()
 }
 
@@ -37,14 +39,18 @@ fn files(folder: &str, endings: &[&str]) -> Vec<File> {
     let mut found = Vec::new();
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(&folder).expect("the directory should be readable") {
-            let file = entry.expect("the directory entry should be readable").path();
+            let file = entry
+                .expect("the directory entry should be readable")
+                .path();
             let name = file.file_name().expect("the entry should have a name");
             let name = name.to_string_lossy();
             if file.is_dir() && !MADE.contains(&&*name) && !name.starts_with("target-") {
                 folders.push(file);
                 continue;
             }
-            let path = file.strip_prefix(&root).expect("the path should be under the root");
+            let path = file
+                .strip_prefix(&root)
+                .expect("the path should be under the root");
             let path = path.to_string_lossy().into_owned();
             if file.is_file() && endings.iter().any(|ending| path.ends_with(ending)) {
                 let text = fs::read_to_string(&file).expect("a source file should be UTF-8");
@@ -84,7 +90,10 @@ fn protocol_crates_depend_on_no_async_runtime() {
         "--all-features",
     ]);
     tree.args(PROTOCOL_CRATES.map(|name| format!("--package=smalti-{name}")));
-    let output = tree.current_dir(root()).output().expect("cargo should start");
+    let output = tree
+        .current_dir(root())
+        .output()
+        .expect("cargo should start");
     let crates = String::from_utf8_lossy(&output.stdout);
     assert!(crates.contains("postcard"), "cargo tree failed: {output:?}");
     let is_async = |name: &&str| name.starts_with("tokio") || name.starts_with("futures");
@@ -257,7 +266,10 @@ fn source_files_are_within_the_line_limit() {
     let files = files(".", &[".rs"]);
     let long = files.iter().filter(|file| code(&file.text) > LINES_MAX);
     let long: Vec<_> = long.map(|file| &file.path).collect();
-    assert_eq!(long, [""; 0], "split files that have more than {LINES_MAX} lines");
+    assert_eq!(
+        long, [""; 0],
+        "split files that have more than {LINES_MAX} lines"
+    );
 }
 
 #[test]
@@ -270,7 +282,10 @@ fn rust_blocks_of_the_book_are_compiled() {
                 continue;
             }
             assert!(!block.starts_with(",ignore"), "{path} has an ignored block");
-            assert!(doctests.contains(&path), "add {path} to examples/src/lib.rs");
+            assert!(
+                doctests.contains(&path),
+                "add {path} to examples/src/lib.rs"
+            );
         }
     }
 }
@@ -290,7 +305,9 @@ fn book_pages_are_listed_and_their_links_resolve() {
     let pages = files("docs/src", &[".md"]);
     let mut listed = BTreeSet::new();
     for File { path, text } in &pages {
-        let folder = Path::new(path).parent().expect("a page should have a parent directory");
+        let folder = Path::new(path)
+            .parent()
+            .expect("a page should have a parent directory");
         for link in links(text) {
             let target = root().join(folder).join(link);
             assert!(

@@ -52,7 +52,10 @@ async fn nodes_join_through_a_bootstrap_node() {
     let output = process.0.stdout.take().expect("stdout is piped");
     let mut line = String::new();
     BufReader::new(output).read_line(&mut line).unwrap();
-    let address: PeerAddr = line.trim().parse().expect("the node should print its address");
+    let address: PeerAddr = line
+        .trim()
+        .parse()
+        .expect("the node should print its address");
     assert_eq!(address.id, smalti::SecretKey::from("mysecret").peer_id());
     let network = Network::builder("mynet")
         .with_network_secret("shared by all nodes")
@@ -65,7 +68,9 @@ async fn nodes_join_through_a_bootstrap_node() {
     let mut catalog = network.discovery().catalog_watch();
     let met = catalog.wait_for(|catalog| catalog.peers_count() == 1);
     let met = tokio::time::timeout(PATIENCE, met).await;
-    let catalog = met.expect("the bootstrap node should be discovered").unwrap();
+    let catalog = met
+        .expect("the bootstrap node should be discovered")
+        .unwrap();
     assert!(catalog.peers().any(|peer| *peer.id() == address.id));
 }
 

@@ -234,7 +234,12 @@ impl Stage {
             assert!(node.catalog().get_signed(&node.id).is_some());
             for peer in &POOL.peers {
                 let shown = node.catalog().get_signed(peer);
-                assert_eq!(shown, model.visible(peer), "entry of {peer} at {}", self.now);
+                assert_eq!(
+                    shown,
+                    model.visible(peer),
+                    "entry of {peer} at {}",
+                    self.now
+                );
             }
         }
     }

@@ -79,7 +79,10 @@ fn act<C: Collection>(script: &mut Script<'_>) {
                 let command = Command::of_operations::<C>(count, script.take(len));
                 let outcomes =
                     [&mut one, &mut other].map(|machine| machine.apply(Index(index), &command));
-                assert_eq!(outcomes[0], outcomes[1], "the replicas return different outputs");
+                assert_eq!(
+                    outcomes[0], outcomes[1],
+                    "the replicas return different outputs"
+                );
             }
         }
         assert_eq!(

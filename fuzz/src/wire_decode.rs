@@ -307,7 +307,8 @@ pub fn seeds() -> Vec<Seed> {
     let content = PeerEntry::new(CONTEXT.network, address.clone())
         .with_tags(["matcher", "eu"].map(Tag::from))
         .with_stream(StreamId::from("orders"), stream);
-    let verified = VerifiedEntry::sign(content.clone(), &key).expect("the entry is within the limits");
+    let verified =
+        VerifiedEntry::sign(content.clone(), &key).expect("the entry is within the limits");
 
     let mut wire = BytesMut::new();
     for message in [&b"first"[..], b"", b"second"] {
@@ -330,8 +331,14 @@ pub fn seeds() -> Vec<Seed> {
     for (i, message) in crate::catalog_merge::session().iter().enumerate() {
         add(&format!("sync-message-{i}"), &message.encode());
     }
-    add("entry-signed", &encode(&verified).expect("the entry can be encoded"));
-    add("entry-content", &encode(&content).expect("the entry can be encoded"));
+    add(
+        "entry-signed",
+        &encode(&verified).expect("the entry can be encoded"),
+    );
+    add(
+        "entry-content",
+        &encode(&content).expect("the entry can be encoded"),
+    );
     add("text-address", address.to_string().as_bytes());
 
     let subscribe = Subscribe {
@@ -340,7 +347,10 @@ pub fn seeds() -> Vec<Seed> {
         consumer: ConsumerNumber(1),
         criteria: None,
     };
-    add("subscribe", &encode(&subscribe).expect("the message can be encoded"));
+    add(
+        "subscribe",
+        &encode(&subscribe).expect("the message can be encoded"),
+    );
     let urgent = Criteria::field("tags").is("urgent") | Criteria::field("2.price").above(1.5);
     let selective = Subscribe {
         criteria: Some(urgent & !Criteria::field("1").starts_with("old")),
@@ -359,7 +369,10 @@ pub fn seeds() -> Vec<Seed> {
         beginning: Beginning::At(place),
         tickets: None,
     };
-    add("subscribe-from", &encode(&from).expect("the message can be encoded"));
+    add(
+        "subscribe-from",
+        &encode(&from).expect("the message can be encoded"),
+    );
     let until = Marker::Until {
         end: 9,
         is_live: true,

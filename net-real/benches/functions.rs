@@ -96,8 +96,13 @@ async fn cost<F: Future<Output = ()>>(count: usize, call: impl Fn() -> F) -> f64
 async fn answer(acceptor: quinn::Connection) {
     while let Ok((mut send, mut recv)) = acceptor.accept_bi().await {
         tokio::spawn(async move {
-            let request = recv.read_to_end(64).await.expect("failed to read the request");
-            send.write_all(&request).await.expect("failed to write the response");
+            let request = recv
+                .read_to_end(64)
+                .await
+                .expect("failed to read the request");
+            send.write_all(&request)
+                .await
+                .expect("failed to write the response");
             send.finish().expect("open");
         });
     }
@@ -107,7 +112,10 @@ async fn ask(dialer: &quinn::Connection) {
     let (mut send, mut recv) = dialer.open_bi().await.expect("open");
     send.write_all(&REQUEST).await.expect("open");
     send.finish().expect("open");
-    assert_eq!(recv.read_to_end(64).await.expect("the peer should respond"), REQUEST);
+    assert_eq!(
+        recv.read_to_end(64).await.expect("the peer should respond"),
+        REQUEST
+    );
 }
 
 async fn raw() -> f64 {
@@ -135,7 +143,10 @@ fn node() -> NetworkBuilder {
 }
 
 async fn calls() -> f64 {
-    let server = node().build().await.expect("failed to start a node on loopback");
+    let server = node()
+        .build()
+        .await
+        .expect("failed to start a node on loopback");
     let handler = Echo::handler(&server)
         .with_max_concurrent(IN_FLIGHT)
         .serve(|request, _| std::future::ready(Ok(request)))
@@ -159,7 +170,10 @@ async fn calls() -> f64 {
 const SERVES: &str = "serves";
 
 async fn serve() {
-    let server = node().build().await.expect("failed to start a node on loopback");
+    let server = node()
+        .build()
+        .await
+        .expect("failed to start a node on loopback");
     let clock = server.clock();
     let store = Store::handler(&server)
         .with_max_concurrent(1)
@@ -209,7 +223,10 @@ async fn flood() {
     BufReader::new(said)
         .read_line(&mut address)
         .expect("failed to read the server's address");
-    let address = address.trim().parse::<BootstrapPeer>().expect("invalid address");
+    let address = address
+        .trim()
+        .parse::<BootstrapPeer>()
+        .expect("invalid address");
     let caller = node().with_bootstrap(address).build().await;
     let caller = caller.expect("failed to start a node on loopback");
     let (echo, store) = (
@@ -265,7 +282,10 @@ async fn slow() -> [Duration; 2] {
             .into_iter()
             .collect();
         let builder = node().with_bootstrap(bootstrap);
-        let node = builder.build().await.expect("failed to start a node on loopback");
+        let node = builder
+            .build()
+            .await
+            .expect("failed to start a node on loopback");
         let (clock, delay) = (node.clock(), delay.clone());
         let handler = Work::handler(&node).serve(move |request, _| {
             let delay = match number {

@@ -74,7 +74,11 @@ fn measure(are_served: bool) -> (f64, f64) {
 
         let mut producer = from.streams().produce::<Raw>();
         let mut consumer = to.streams().consume::<Raw>();
-        producer.when().subscribed().await.expect("the node should be running");
+        producer
+            .when()
+            .subscribed()
+            .await
+            .expect("the node should be running");
         let before = cpu_time();
         let reading = tokio::spawn(async move {
             for _ in 0..MESSAGES {
@@ -94,13 +98,20 @@ fn measure(are_served: bool) -> (f64, f64) {
 
         let groups = [join(&from).await, join(&to).await];
         for group in &groups {
-            group.when().online().await.expect("the node should be running");
+            group
+                .when()
+                .online()
+                .await
+                .expect("the node should be running");
         }
         let leader = groups.iter().find(|group| group.is_leader());
         let leader = leader.expect("the group should have a leader");
         let before = cpu_time();
         for _ in 0..COMMANDS {
-            leader.execute(()).await.expect("the group should be running");
+            leader
+                .execute(())
+                .await
+                .expect("the group should be running");
         }
         let of_command = each(cpu_time() - before, COMMANDS);
         for scraping in scraping.into_iter().flatten() {
@@ -129,7 +140,10 @@ async fn node(bootstrap: Option<&Network>, is_served: bool) -> Network {
     if is_served {
         builder = builder.with_prometheus_addr(loopback());
     }
-    builder.build().await.expect("failed to start a node on loopback")
+    builder
+        .build()
+        .await
+        .expect("failed to start a node on loopback")
 }
 
 async fn join(network: &Network) -> Group {
@@ -140,11 +154,16 @@ async fn join(network: &Network) -> Group {
 /// Scrapes the metrics once per second, which is 15 times as often as Prometheus does.
 async fn scrape(address: SocketAddr) {
     loop {
-        let mut stream = TcpStream::connect(address).await.expect("the request failed");
+        let mut stream = TcpStream::connect(address)
+            .await
+            .expect("the request failed");
         let request = b"GET /metrics HTTP/1.1\r\nHost: bench\r\nConnection: close\r\n\r\n";
         stream.write_all(request).await.expect("the request failed");
         let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await.expect("the request failed");
+        stream
+            .read_to_end(&mut answer)
+            .await
+            .expect("the request failed");
         assert!(answer.starts_with(b"HTTP/1.1 200"));
         tokio::time::sleep(Duration::from_secs(1)).await;
     }

@@ -38,17 +38,16 @@ enum Way {
 }
 
 fn main() {
-    println!(
-        "{:>8} {:>8} {:>14} {:>12}",
-        "path", "MB/s", "CPU/MB", "RTT"
-    );
+    println!("{:>8} {:>8} {:>14} {:>12}", "path", "MB/s", "CPU/MB", "RTT");
     for _ in 0..3 {
         for way in [Way::Dialled, Way::Relayed, Way::Found] {
             let runtime = tokio::runtime::Builder::new_multi_thread()
                 .worker_threads(2)
                 .enable_all()
                 .build();
-            runtime.expect("failed to start tokio").block_on(measure(way));
+            runtime
+                .expect("failed to start tokio")
+                .block_on(measure(way));
         }
     }
 }
@@ -87,7 +86,11 @@ async fn measure(way: Way) {
         node(&relay, routers).await,
     );
     let (mut there, mut at_b) = (a.streams().produce::<Raw>(), b.streams().consume::<Raw>());
-    there.when().subscribed().await.expect("the node should be running");
+    there
+        .when()
+        .subscribed()
+        .await
+        .expect("the node should be running");
     if way == Way::Found {
         *policy.lock().expect("the lock is poisoned") = InboundPolicy::Replies;
         while !matches!(a.path_to(b.local().id()), Some(PeerPath::Direct(_))) {
@@ -108,10 +111,7 @@ async fn measure(way: Way) {
     });
     let message = Raw::from(vec![7; MESSAGE_LEN]);
     for _ in 0..MESSAGES {
-        there
-            .feed(message.clone())
-            .await
-            .expect("failed to send");
+        there.feed(message.clone()).await.expect("failed to send");
     }
     there.flush().await.expect("failed to send");
     let mut at_b = reading.await.expect("the task panicked");
@@ -119,7 +119,10 @@ async fn measure(way: Way) {
     let megabytes = (MESSAGES * MESSAGE_LEN) as f64 / 1e6;
 
     let (mut back, mut at_a) = (b.streams().produce::<u32>(), a.streams().consume::<u32>());
-    back.when().subscribed().await.expect("the node should be running");
+    back.when()
+        .subscribed()
+        .await
+        .expect("the node should be running");
     let mut times = Vec::with_capacity(ECHOES);
     for number in 0..ECHOES as u32 {
         let asked = Instant::now();

@@ -151,7 +151,10 @@ fn memory() {
         tokio::time::sleep(Duration::from_secs(4)).await;
         let idle = resident();
         let pairs = held.len() as f64 / 2.0;
-        assert!(held.iter().all(|connection| connection.close_reason().is_none()));
+        assert!(
+            held.iter()
+                .all(|connection| connection.close_reason().is_none())
+        );
         println!(
             "memory: {:.0} KiB per endpoint; {:.1} KiB per idle connection, both ends ({:.1} \
              initially); {NODES} nodes, fully meshed: {:.0} KiB per node",

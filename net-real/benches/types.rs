@@ -9,8 +9,8 @@ mod cpu;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use futures_util::SinkExt;
 use cpu::cpu_time;
+use futures_util::SinkExt;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use smalti::groups::{ApplyContext, Group, GroupKey, Serialized, StateMachine};
@@ -150,7 +150,11 @@ async fn messages<Received: Datum>(what: &str) -> Duration {
         .with_stream_id("orders")
         .build()
         .expect("failed to create the handle");
-    producer.when().subscribed().await.expect("the node should be running");
+    producer
+        .when()
+        .subscribed()
+        .await
+        .expect("the node should be running");
     let text = "x".repeat(len);
     let before = cpu_time();
     let receiving = tokio::spawn(async move {
@@ -194,13 +198,21 @@ async fn join<C: Serialize + DeserializeOwned + Send + Sync + 'static>(
 
 async fn old_member(bootstrap: Network) -> Joined {
     let (network, group) = join(Some(&bootstrap), |add: old::Add| add.amount).await;
-    group.when().online().await.expect("the node should be running");
+    group
+        .when()
+        .online()
+        .await
+        .expect("the node should be running");
     (network, Box::new(group))
 }
 
 async fn new_member(bootstrap: Network) -> Joined {
     let (network, group) = join(Some(&bootstrap), |add: new::Add| add.amount).await;
-    group.when().online().await.expect("the node should be running");
+    group
+        .when()
+        .online()
+        .await
+        .expect("the node should be running");
     (network, Box::new(group))
 }
 
@@ -226,7 +238,10 @@ async fn commands<F: Future<Output = Joined>>(
     for _ in 0..count / batch_len {
         let add = |account| old::Add { account, amount: 7 };
         if batch_len == 1 {
-            group.execute(add(1)).await.expect("a quorum should be available");
+            group
+                .execute(add(1))
+                .await
+                .expect("a quorum should be available");
             continue;
         }
         for executed in group.execute_many((0..batch_len).map(add)).await {

@@ -108,7 +108,10 @@ async fn serve_connection(stream: TcpStream, answer: impl Fn(Target<'_>) -> Answ
                 host: authority.as_ref().map(Authority::host),
                 path: request.uri().path(),
             }),
-            _ => Answer::plain(StatusCode::METHOD_NOT_ALLOWED, "only GET and HEAD are supported"),
+            _ => Answer::plain(
+                StatusCode::METHOD_NOT_ALLOWED,
+                "only GET and HEAD are supported",
+            ),
         };
         std::future::ready(Ok::<_, Infallible>(response(answered)))
     });

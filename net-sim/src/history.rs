@@ -301,7 +301,9 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "cannot mark operation 0 of client 1 as returned: it is already marked")]
+    #[should_panic(
+        expected = "cannot mark operation 0 of client 1 as returned: it is already marked"
+    )]
     fn an_operation_ends_once() {
         let mut history = History::new();
         let id = history.call(A, 'a', at(0));

@@ -89,8 +89,10 @@ impl LastWords {
             static LISTENS: std::sync::Once = std::sync::Once::new();
             LISTENS.call_once(|| {
                 if let Err(error) = listen() {
-                    tell(&format!("failed to install the Ctrl-C handler, so an interrupt will print no \
-                         results: {error}"));
+                    tell(&format!(
+                        "failed to install the Ctrl-C handler, so an interrupt will print no \
+                         results: {error}"
+                    ));
                 }
             });
         }
@@ -201,7 +203,11 @@ pub(crate) mod tests {
         let mut results = Results::of(5..9);
         for (seed, has_passed, told) in [
             (6, true, "1 seeds passed; resume with S=5..9"),
-            (5, false, "1 seeds passed, seed 5 failed; resume with S=7..9"),
+            (
+                5,
+                false,
+                "1 seeds passed, seed 5 failed; resume with S=7..9",
+            ),
             (8, true, "2 seeds passed, seed 5 failed; resume with S=7..9"),
             (7, true, "3 seeds passed, seed 5 failed"),
         ] {

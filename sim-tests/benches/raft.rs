@@ -205,7 +205,9 @@ fn main() {
     for in_flight in [1, 64, 256, 1_024, 16_384] {
         commits(in_flight, seconds);
     }
-    println!("\nmemory of the three logs for a million commands (the logs share the commands' bytes)");
+    println!(
+        "\nmemory of the three logs for a million commands (the logs share the commands' bytes)"
+    );
     println!("in flight      memory");
     for in_flight in ["1", "1024"] {
         // Use a new process, because memory reused by the allocator would not be counted.
@@ -214,6 +216,9 @@ fn main() {
             .arg(in_flight)
             .env(CHILD, "1")
             .status();
-        assert!(child.is_ok_and(|status| status.success()), "the child process failed");
+        assert!(
+            child.is_ok_and(|status| status.success()),
+            "the child process failed"
+        );
     }
 }

@@ -193,7 +193,9 @@ async fn ask_at_once(network: Network, relay: PeerId, answers: Rc<Cell<usize>>) 
     let mut catalog = network.discovery().catalog_watch();
     let catalog = catalog.wait_for(|it| it.peers_count() == 2).await?;
     let mut peers = catalog.peers().map(|peer| *peer.id());
-    let other = peers.find(|id| *id != relay).ok_or("there is no other peer")?;
+    let other = peers
+        .find(|id| *id != relay)
+        .ok_or("there is no other peer")?;
     network.inspect(other).await?;
     answers.set(answers.get() + 1);
     std::future::pending().await

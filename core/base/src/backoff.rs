@@ -56,7 +56,9 @@ impl TryFrom<UncheckedBackoff> for Backoff {
 #[non_exhaustive]
 pub enum BackoffError {
     /// The first delay is zero or exceeds the maximum delay.
-    #[error("the first delay ({first:?}) must be greater than zero and at most the maximum ({max:?})")]
+    #[error(
+        "the first delay ({first:?}) must be greater than zero and at most the maximum ({max:?})"
+    )]
     Delays {
         /// The first delay.
         first: Duration,

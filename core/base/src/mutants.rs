@@ -212,10 +212,7 @@ impl Mutant {
             Self::TruncateBelowCommit,
             "committed entries are never truncated",
         ),
-        (
-            Self::AppliedTwice,
-            "a command is applied at most once",
-        ),
+        (Self::AppliedTwice, "a command is applied at most once"),
         (
             Self::GapAccepted,
             "a command is applied only after its predecessor in the session",

@@ -226,7 +226,8 @@ impl<'a> Decoder<'a> {
 fn undescribed() -> Unreadable {
     Unreadable::Refused(ReadError::Refused {
         path: "value".to_owned(),
-        reason: "the type has no complete schema, so only an identical type can decode it".to_owned(),
+        reason: "the type has no complete schema, so only an identical type can decode it"
+            .to_owned(),
     })
 }
 

@@ -47,9 +47,10 @@ impl<'a> Order<'a> {
         if !is_ordered(key, key) {
             return Err(Unreadable::Refused(ReadError::Refused {
                 path: "key".to_owned(),
-                reason: "the key cannot be compared with itself on this node, although it could on \
+                reason:
+                    "the key cannot be compared with itself on this node, although it could on \
                      the writer"
-                    .to_owned(),
+                        .to_owned(),
             }));
         }
         let first = &mut self.first[usize::from(place)];

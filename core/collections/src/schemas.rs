@@ -315,7 +315,11 @@ mod tests {
         for len in 0..8 {
             schemas = introduce(&schemas, len, []).unwrap();
         }
-        assert_eq!(schemas.values().count(), 8, "unused schemas are retained up to the limit");
+        assert_eq!(
+            schemas.values().count(),
+            8,
+            "unused schemas are retained up to the limit"
+        );
         let next = introduce(&schemas, 8, [0, 2]).unwrap();
         let expected = [0, 2, 3, 4, 5, 6, 7].map(|number| (number, fingerprint_of(number)));
         let expected = [&expected[..], &[(1, fingerprint_of(8))]].concat();
@@ -324,7 +328,9 @@ mod tests {
             expected,
             "the oldest unused schema is evicted and its number is reused"
         );
-        assert!(next.named(fingerprint_of(1)).is_none() && next.remembered(fingerprint_of(1)).is_some());
+        assert!(
+            next.named(fingerprint_of(1)).is_none() && next.remembered(fingerprint_of(1)).is_some()
+        );
         // Writers of the evicted schema register it again.
         let again = introduce(&next, 1, 0..=7).unwrap();
         assert_eq!(all(&again).last(), Some(&(8, fingerprint_of(1))));

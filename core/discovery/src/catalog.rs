@@ -401,7 +401,10 @@ impl Catalog {
         let mut sums = Sums::default();
         let mut alive = 0;
         for (id, record) in &self.signed {
-            assert_eq!(*id, record.entry.id, "a record is stored under the wrong id");
+            assert_eq!(
+                *id, record.entry.id,
+                "a record is stored under the wrong id"
+            );
             assert_eq!(
                 record.version, record.entry.version,
                 "a record's cached version does not match its entry"
@@ -409,10 +412,7 @@ impl Catalog {
             sums.insert(&record.entry);
             alive += usize::from(record.entry.status == Status::Alive);
         }
-        assert_eq!(
-            sums, self.sums,
-            "the fingerprints do not match the records"
-        );
+        assert_eq!(sums, self.sums, "the fingerprints do not match the records");
         assert_eq!(alive, self.alive, "the count of live peers is wrong");
     }
 }

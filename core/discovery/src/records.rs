@@ -341,7 +341,10 @@ impl Records {
             .expiry
             .first()
             .map_or(Instant::FAR_FUTURE, |(at, _)| *at);
-        assert!(self.next_purge <= first_place, "the next purge is scheduled too late");
+        assert!(
+            self.next_purge <= first_place,
+            "the next purge is scheduled too late"
+        );
         assert_eq!(
             self.expiry.len(),
             self.catalog.len(),

@@ -87,7 +87,9 @@ pub trait Datum: Send + Sized + 'static {
     /// implementation always fails.
     fn decode_as(bytes: Bytes, writer: &Schema) -> Result<Self, DecodeError> {
         let (_, _) = (bytes, writer);
-        Err(DecodeError::custom("the type does not support decoding other schemas"))
+        Err(DecodeError::custom(
+            "the type does not support decoding other schemas",
+        ))
     }
 
     /// Returns the id of the default stream for this type.

@@ -116,11 +116,11 @@ impl Collector for Collected {
         let help = "How long a bootstrap peer has been unreachable. Absent if it is reachable.";
         metrics.gauge("bootstrap_unreachable_seconds", help, outages)?;
         let alone = [(no_labels(), clock_behind.as_secs())];
-        let help = "Whole seconds by which this node's clock is behind most peers, or 0 if less than 10.";
+        let help =
+            "Whole seconds by which this node's clock is behind most peers, or 0 if less than 10.";
         metrics.gauge("clock_behind_seconds", help, alone)?;
         let alone = [(no_labels(), *violations)];
-        let help =
-            "Protocol violations by peers, each of which closed a connection.";
+        let help = "Protocol violations by peers, each of which closed a connection.";
         metrics.counter("protocol_violations", help, None, alone)?;
         let refusals = refusals.iter();
         let refusals = refusals.map(|(reason, count)| ([("reason", reason.as_str())], *count));
@@ -193,9 +193,11 @@ type OfGroup<'a, T> = (&'static str, &'static str, fn(&'a GroupMetrics) -> T);
 
 fn encode_groups(metrics: &mut Writer<'_, '_>, groups: &[GroupMetrics]) -> fmt::Result {
     let gauges: [OfGroup<u64>; 10] = [
-        ("group_leads", "1 if this node is the leader of the group.", |it| {
-            it.status.is_leader().into()
-        }),
+        (
+            "group_leads",
+            "1 if this node is the leader of the group.",
+            |it| it.status.is_leader().into(),
+        ),
         (
             "group_online",
             "1 if this node serves commands and queries.",
@@ -219,9 +221,11 @@ fn encode_groups(metrics: &mut Writer<'_, '_>, groups: &[GroupMetrics]) -> fmt::
         ("group_voters", "Number of voters in the group.", |it| {
             it.status.voters.len() as u64
         }),
-        ("group_term", "The latest term that this node has seen.", |it| {
-            it.status.term.0
-        }),
+        (
+            "group_term",
+            "The latest term that this node has seen.",
+            |it| it.status.term.0,
+        ),
         (
             "group_committed_index",
             "Highest log index that this node knows to be committed.",

@@ -205,7 +205,10 @@ mod tests {
         assert!(runtime.run_without("", pending::<()>()).is_none());
         let once = open();
         let first = runtime.run(once.changes(None).next());
-        assert!(matches!(first, Some(Err(_))), "the state should have been restored from a snapshot");
+        assert!(
+            matches!(first, Some(Err(_))),
+            "the state should have been restored from a snapshot"
+        );
         let mut value = pin!(once.await_value());
         assert!(poll(value.as_mut()).is_pending());
         runtime.run(once.write(7)).unwrap().unwrap();

@@ -341,10 +341,18 @@ mod tests {
                 .is_none()
         );
         let cell = writer(&writing).unwrap();
-        assert_eq!(network.groups().joined(), joined, "the verifier and the secret should select the same group");
+        assert_eq!(
+            network.groups().joined(),
+            joined,
+            "the verifier and the secret should select the same group"
+        );
         runtime.run(cell.write(5)).unwrap();
         let without = writer(&open).unwrap();
-        assert_eq!(network.groups().joined().len(), 2, "a collection without a write secret should be a different group");
+        assert_eq!(
+            network.groups().joined().len(),
+            2,
+            "a collection without a write secret should be a different group"
+        );
         drop((cell, without));
 
         let other = WriteKey::from_bytes([2; 32]).verifier();

@@ -275,7 +275,11 @@ mod tests {
         let after = snapshot.view();
         assert_eq!((before.version, after.version), (version(2), version(3)));
         assert_eq!((values(&after), snapshot.version()), (vec![10], version(3)));
-        assert_eq!(snapshot.shown().get(), 1, "advancing the version should not count as a publication");
+        assert_eq!(
+            snapshot.shown().get(),
+            1,
+            "advancing the version should not count as a publication"
+        );
     }
 
     #[test]

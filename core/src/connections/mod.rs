@@ -120,11 +120,7 @@ impl Protocols {
     pub(crate) fn listen<P: Protocol>(&mut self) -> Listener<P> {
         let (sender, incoming) = mpsc::channel(INCOMING_STREAMS_MAX);
         let former = self.listeners.insert(P::ALPN, (P::ACCESS, sender));
-        assert!(
-            former.is_none(),
-            "protocol {} is registered twice",
-            P::ALPN
-        );
+        assert!(former.is_none(), "protocol {} is registered twice", P::ALPN);
         Listener {
             incoming,
             limits: self.limits.clone(),

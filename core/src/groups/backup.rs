@@ -170,8 +170,10 @@ pub enum InvalidBackup {
     #[error("the backup is corrupt or truncated; use another backup")]
     Damaged,
     /// The backup exceeds the maximum of 4 GiB for transfers between nodes.
-    #[error("the backup exceeds the maximum of 4 GiB; call Groups::backup and Groups::restore in the \
-         application instead")]
+    #[error(
+        "the backup exceeds the maximum of 4 GiB; call Groups::backup and Groups::restore in the \
+         application instead"
+    )]
     TooLong,
 }
 
@@ -199,9 +201,7 @@ pub enum BackupError {
     #[error("the restore was interrupted, and nothing was changed; try again")]
     Interrupted,
     /// The outcome is unknown. The backup may have been restored.
-    #[error(
-        "the outcome of the restore is unknown; check the group's state before you retry"
-    )]
+    #[error("the outcome of the restore is unknown; check the group's state before you retry")]
     Unknown,
 }
 

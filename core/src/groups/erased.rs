@@ -247,7 +247,9 @@ impl consensus::StateMachine for Erased {
     fn put_back(&mut self, context: ApplyContext, chunks: &[Bytes]) -> Result<(), RestoreError> {
         let entry = entry_of(context);
         if self.skipped.contains(&entry) {
-            return Err(RestoreError("the entry was skipped by an operator".to_owned()));
+            return Err(RestoreError(
+                "the entry was skipped by an operator".to_owned(),
+            ));
         }
         let machine = &mut self.machine;
         let poisoned = |why| Stopped::Poisoned { entry, why };

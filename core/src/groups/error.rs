@@ -319,9 +319,9 @@ impl<C> fmt::Display for CommandError<C> {
                 "the encoded command ({len} bytes) exceeds the maximum of {COMMAND_LEN_MAX} \
                  bytes; split it"
             ),
-            Self::Busy(_) => f.write_str(
-                "too many commands are pending; wait for some of them to complete",
-            ),
+            Self::Busy(_) => {
+                f.write_str("too many commands are pending; wait for some of them to complete")
+            }
             Self::NotLeader(_) => {
                 f.write_str("the command was not applied: this node is not the leader of its term")
             }
@@ -341,9 +341,7 @@ impl<C> fmt::Display for CommandError<C> {
                  is reachable",
             ),
             Self::Stopped { why, .. } => write!(f, "the command was not sent: {why}"),
-            Self::Refused(_) => {
-                f.write_str("the members of the group cannot decode the command")
-            }
+            Self::Refused(_) => f.write_str("the members of the group cannot decode the command"),
             Self::Unknown => {
                 f.write_str("the outcome of the command is unknown; it may have been applied")
             }
@@ -351,7 +349,10 @@ impl<C> fmt::Display for CommandError<C> {
                 f.write_str("the command was applied, but its output is no longer retained")
             }
             Self::Undecodable(error) => {
-                write!(f, "the command was applied, but its output cannot be decoded: {error}")
+                write!(
+                    f,
+                    "the command was applied, but its output cannot be decoded: {error}"
+                )
             }
         }
     }

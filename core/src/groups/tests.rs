@@ -330,7 +330,10 @@ fn outcome_is_told_after_its_effect_is_shown(config: Config) {
         seen.first().copied()
     };
     let first = runtime.run(poll_fn(|_| seen().map_or(Poll::Pending, Poll::Ready)));
-    assert_eq!(first, 5, "the result was delivered before the state was published");
+    assert_eq!(
+        first, 5,
+        "the result was delivered before the state was published"
+    );
     assert_eq!(*runtime.run(executed).unwrap(), 5);
 }
 

@@ -302,10 +302,7 @@ pub enum DialError {
 
 /// Describes the target of a dial for an error message.
 fn whom(peer: Option<&PeerId>) -> String {
-    peer.map_or_else(
-        || "the peer".to_owned(),
-        |peer| format!("peer {peer}"),
-    )
+    peer.map_or_else(|| "the peer".to_owned(), |peer| format!("peer {peer}"))
 }
 
 /// The reason why a connection ended.

@@ -350,10 +350,18 @@ fn failure_notifies_every_group_and_closes_the_store_permanently() {
 
         a.write(WriteId(3), write(13));
         b.write(WriteId(1), write(21));
-        assert_eq!(bench.round(), [""; 0], "{fails_at}: writes must not be retried");
+        assert_eq!(
+            bench.round(),
+            [""; 0],
+            "{fails_at}: writes must not be retried"
+        );
         assert_eq!(bench.open("c").map(drop), Err(StorageError::Closed));
         assert_eq!(bench.wait(b.forget()), Err(StorageError::Closed));
-        assert_eq!(bench.log(), [""; 0], "{fails_at}: the storage must not be called");
+        assert_eq!(
+            bench.log(),
+            [""; 0],
+            "{fails_at}: the storage must not be called"
+        );
         bench.wait(bench.store.close());
         assert_eq!(bench.log(), ["closed"], "{fails_at}");
     }

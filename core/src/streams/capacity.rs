@@ -75,6 +75,9 @@ mod tests {
         assert!(full.iter().all(|(n, bytes)| usual.is_reached(*n, *bytes)));
         assert!(!free.iter().any(|(n, bytes)| usual.is_reached(*n, *bytes)));
         assert!(ten.is_reached(10, 0) && !ten.is_reached(9, 1 << 20));
-        assert!(!Capacity::from(0).is_reached(0, 0), "an empty queue accepts a message");
+        assert!(
+            !Capacity::from(0).is_reached(0, 0),
+            "an empty queue accepts a message"
+        );
     }
 }

@@ -655,14 +655,10 @@ pub enum ProducerError<D> {
     #[error("the egress limit must be greater than zero")]
     NoEgress,
     /// A history or a fold was combined with a sink for undelivered messages.
-    #[error(
-        "a sink for undelivered messages cannot be combined with a history or a fold"
-    )]
+    #[error("a sink for undelivered messages cannot be combined with a history or a fold")]
     HistoryAndUndelivered,
     /// A fold was combined with a durable history.
-    #[error(
-        "a fold cannot be combined with a durable history; use an in-memory history"
-    )]
+    #[error("a fold cannot be combined with a durable history; use an in-memory history")]
     FoldWithDurableHistory,
     /// The history is durable, but the node has no
     /// [data directory](crate::NetworkBuilder::with_data_dir).

@@ -12,8 +12,7 @@ use smalti_discovery::Catalog;
 use smalti_messaging::streams::history::Origin;
 use smalti_messaging::streams::producer::{Input, Machine, Output, SubscriptionId};
 use smalti_messaging::streams::{
-    Beginning, Criteria, Place, Subscribe, SubscriptionRefusal, SchemaCheck,
-    producer as machine,
+    Beginning, Criteria, Place, SchemaCheck, Subscribe, SubscriptionRefusal, producer as machine,
 };
 use tokio::sync::{broadcast, mpsc, oneshot};
 

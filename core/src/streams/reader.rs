@@ -14,8 +14,8 @@ use smalti_messaging::streams::segment::{
     FRAME_LEN_MAX, Progress, Segment, has_messages, parse_marker,
 };
 use smalti_messaging::streams::{
-    Beginning, HANDSHAKE_LEN_MAX, Marker, Place, Reply, STREAMS_ALPN, Subscribe, SubscribeFrom,
-    SubscriptionRefusal, SchemaCheck,
+    Beginning, HANDSHAKE_LEN_MAX, Marker, Place, Reply, STREAMS_ALPN, SchemaCheck, Subscribe,
+    SubscribeFrom, SubscriptionRefusal,
 };
 use tokio::sync::mpsc;
 

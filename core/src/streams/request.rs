@@ -9,9 +9,7 @@ use smalti_base::time::Duration;
 use smalti_base::wire::{CloseCode, decode};
 use smalti_discovery::Catalog;
 use smalti_messaging::streams::producer::SubscriptionId;
-use smalti_messaging::streams::{
-    Beginning, Reply, Subscribe, SubscriptionRefusal, SchemaCheck,
-};
+use smalti_messaging::streams::{Beginning, Reply, SchemaCheck, Subscribe, SubscriptionRefusal};
 use tokio_util::sync::CancellationToken;
 
 use super::answer::Answer;

@@ -75,7 +75,9 @@ pub enum Stopped {
     },
     /// The local state differs from that of a majority of the voters at this log index. Join the
     /// group again to fetch their state. For a durable group, use an empty data directory.
-    #[error("state diverged from the majority at log index {0}; check that `apply` is deterministic")]
+    #[error(
+        "state diverged from the majority at log index {0}; check that `apply` is deterministic"
+    )]
     Diverged(Index),
     /// The state machine [rejects](crate::groups::StateMachine::refusal) the group's state.
     #[error("this node's state machine rejects the group's state: {0}")]

@@ -345,7 +345,11 @@ mod tests {
         assert_eq!(early.clone().changed().now_or_never(), Some(Ok(())));
         assert_eq!(early.changed().now_or_never(), Some(Ok(())));
         assert_eq!(early.changed().now_or_never(), None);
-        assert_eq!(late.changed().now_or_never(), None, "a new receiver has seen the current value");
+        assert_eq!(
+            late.changed().now_or_never(),
+            None,
+            "a new receiver has seen the current value"
+        );
         assert_eq!((*late.borrow(), *sender.borrow()), ('b', 'b'));
     }
 

@@ -172,7 +172,11 @@ impl Tally {
             return Ok(false);
         };
         if report.fills != self.book.submit(&report.order) {
-            return Err(format!("report {} is inconsistent with the earlier reports", report.number).into());
+            return Err(format!(
+                "report {} is inconsistent with the earlier reports",
+                report.number
+            )
+            .into());
         }
         for fill in report.fills.iter().filter(|_| prints) {
             println!("{} at {}", fill.quantity, fill.price);

@@ -81,7 +81,9 @@ async fn no_fill_is_lost_or_duplicated_when_leader_trader_and_reporter_are_kille
     drop((killed, reporter));
     // The leader is the matcher that has printed a leadership line.
     let leads = matchers.iter().position(|it| it.lines.try_recv().is_ok());
-    drop(matchers.remove(leads.expect("a matcher should be the leader, since orders were matched")));
+    drop(
+        matchers.remove(leads.expect("a matcher should be the leader, since orders were matched")),
+    );
     let late = Process::start("reporter", &addresses, &[]);
     late.line();
     let ended = tokio::task::spawn_blocking(move || stays.child.wait().unwrap());
@@ -108,7 +110,9 @@ async fn no_fill_is_lost_or_duplicated_when_leader_trader_and_reporter_are_kille
     let mut first = None;
     while of_first.len().max(of_second.len()) < ORDERS {
         let report = tokio::time::timeout(PATIENCE, tape.next()).await;
-        let report = report.expect("the tape should have another report").unwrap();
+        let report = report
+            .expect("the tape should have another report")
+            .unwrap();
         assert_eq!(report.fills, book.submit(&report.order));
         fills.extend(report.fills);
         let trader = report.order.id.trader;

@@ -92,7 +92,10 @@ fn only_a_trusted_domain_receives_secrets() {
     // Wait until the authorized consumer has received another secret.
     while trusted.lines.try_recv().is_ok() {}
     trusted.line();
-    assert!(stranger.lines.try_recv().is_err(), "the untrusted node received a secret");
+    assert!(
+        stranger.lines.try_recv().is_err(),
+        "the untrusted node received a secret"
+    );
     for file in [machine, other] {
         std::fs::remove_file(file).unwrap();
     }

@@ -71,7 +71,9 @@ impl InTerminal {
                 Err(RecvTimeoutError::Timeout) => {
                     panic!("timed out waiting for {present:?} in\n{screen}")
                 }
-                Err(RecvTimeoutError::Disconnected) => panic!("the process exited with this screen:\n{screen}"),
+                Err(RecvTimeoutError::Disconnected) => {
+                    panic!("the process exited with this screen:\n{screen}")
+                }
             }
         }
     }

@@ -149,7 +149,9 @@ impl Node {
     }
 
     pub(super) fn own(&self) -> &VerifiedEntry {
-        self.catalog().local().expect("the catalog has a local entry")
+        self.catalog()
+            .local()
+            .expect("the catalog has a local entry")
     }
 
     pub(super) fn gossip(&mut self, records: Vec<Aged<VerifiedEntry>>) {
@@ -168,7 +170,10 @@ impl Node {
             age_ms: 0,
         };
         self.gossip(vec![record]);
-        assert!(self.own().precedence(&before).is_ge(), "the local entry regressed");
+        assert!(
+            self.own().precedence(&before).is_ge(),
+            "the local entry regressed"
+        );
         let outbid = self.outbid.get_or_insert_with(|| entry.clone());
         if entry.precedence(outbid).is_gt() {
             *outbid = entry.clone();

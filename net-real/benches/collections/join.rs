@@ -146,7 +146,10 @@ async fn write_for(writer: &MapWriter<u64, u64>, span: Duration) -> Rate {
 async fn fill(writer: &MapWriter<u64, u64>, entries: u64) {
     for first in (0..entries).step_by(EXTENDED as usize) {
         let all = (first..first + EXTENDED).map(|number| (number, number));
-        writer.extend(all).await.expect("a quorum should be available");
+        writer
+            .extend(all)
+            .await
+            .expect("a quorum should be available");
     }
 }
 
@@ -186,7 +189,12 @@ async fn write(cores: Cores) {
         peak_memory()
     );
     network.shutdown().await;
-    assert!(reader.wait().expect("failed to wait for the child process").success());
+    assert!(
+        reader
+            .wait()
+            .expect("failed to wait for the child process")
+            .success()
+    );
 }
 
 /// Runs the reader process, which prints a line for the writer once it has caught up.
@@ -204,7 +212,11 @@ async fn read(writer: PeerAddr) {
     );
     std::io::stdout().flush().expect("failed to flush stdout");
     // Wait until the writer has shut down.
-    reader.when().offline().await.expect("the node should be running");
+    reader
+        .when()
+        .offline()
+        .await
+        .expect("the node should be running");
     network.shutdown().await;
 }
 
@@ -219,7 +231,9 @@ pub(crate) async fn crowd() {
         .iter()
         .map(|it| Numbers::builder(it, ID).online_reader());
     let opened = join_all(opening).await.into_iter();
-    let readers: Vec<_> = opened.map(|it| it.expect("the writer should be available")).collect();
+    let readers: Vec<_> = opened
+        .map(|it| it.expect("the writer should be available"))
+        .collect();
     let mut times = Vec::with_capacity(CALLS);
     for number in 0..CALLS as u64 {
         let start = Instant::now();
@@ -235,7 +249,11 @@ pub(crate) async fn crowd() {
     let start = Instant::now();
     let rate = write_for(&writer, SPAN).await;
     let written = start.elapsed();
-    let last = writer.insert(0, 0).await.expect("a quorum should be available").version;
+    let last = writer
+        .insert(0, 0)
+        .await
+        .expect("a quorum should be available")
+        .version;
     futures_util::future::try_join_all(readers.iter().map(|it| it.when().reaches(last)))
         .await
         .expect("the node should be running");

@@ -119,7 +119,9 @@ impl Cluster {
             .iter()
             .map(|node| Numbers::builder(node, ID).online_writer());
         let writers = join_all(opening).await.into_iter();
-        let mut writers: Vec<_> = writers.map(|it| it.expect("a quorum should be available")).collect();
+        let mut writers: Vec<_> = writers
+            .map(|it| it.expect("a quorum should be available"))
+            .collect();
         let reader = Numbers::builder(reading, ID).online_reader().await;
         let reader = reader.expect("a quorum should be available");
         // Wait until all writers are voters.
@@ -250,7 +252,11 @@ async fn late_reader() {
     let cluster = Cluster::start(3).await;
     for first in (0..ENTRIES).step_by(EXTENDED as usize) {
         let all = (first..first + EXTENDED).map(|number| (number, number));
-        cluster.writer.extend(all).await.expect("a quorum should be available");
+        cluster
+            .writer
+            .extend(all)
+            .await
+            .expect("a quorum should be available");
     }
     let late = node(cluster.networks.first()).await;
     let start = Instant::now();

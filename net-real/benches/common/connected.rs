@@ -37,7 +37,12 @@ impl Connected {
             quinn.accept().await.expect("open").await.expect("dialled")
         };
         let connecting = a.connect_quinn(key.peer_id(), b.addresses()[0], PROTOCOL);
-        let connecting = async { connecting.expect("address").await.expect("the peer should respond") };
+        let connecting = async {
+            connecting
+                .expect("address")
+                .await
+                .expect("the peer should respond")
+        };
         let (dialer, acceptor) = futures_util::future::join(connecting, accepting).await;
         Self {
             dialer,

@@ -71,13 +71,18 @@ impl Quorum {
     pub(crate) async fn commit(&mut self) {
         self.commits += 1;
         for (call, _) in &self.others {
-            call.send(self.commits).expect("the follower task should be running");
+            call.send(self.commits)
+                .expect("the follower task should be running");
         }
         let own = sync(self.own.clone());
         let majority = async {
             let mut left = self.others.len().div_ceil(2);
             while left > 0 {
-                let answered = self.answers.recv().await.expect("the followers should respond");
+                let answered = self
+                    .answers
+                    .recv()
+                    .await
+                    .expect("the followers should respond");
                 left -= usize::from(answered == self.commits);
             }
         };
@@ -102,7 +107,9 @@ async fn other(
     let mut echo = Echo::start(move || sync(file.clone())).await;
     while let Some(call) = calls.recv().await {
         echo.call().await;
-        answers.send(call).expect("the receiver should outlive the task");
+        answers
+            .send(call)
+            .expect("the receiver should outlive the task");
     }
     echo.end().await;
 }

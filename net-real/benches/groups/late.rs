@@ -24,12 +24,19 @@ pub(crate) fn members() -> Vec<Duration> {
             let first = members.first().map(|(network, _)| network);
             members.push(member(first, &scratch, number).await);
         }
-        members[0].1.when().online().await.expect("the node should be running");
+        members[0]
+            .1
+            .when()
+            .online()
+            .await
+            .expect("the node should be running");
         let leader = members.iter().find(|(_, group)| group.is_leader());
         let leader = leader.map_or(&members[0].1, |(_, group)| group);
         while leader.status().commands < COMMANDS {
             for call in join_all((0..256).map(|_| leader.feed(Add(1)))).await {
-                call.expect("the group should be running").await.expect("a quorum should be available");
+                call.expect("the group should be running")
+                    .await
+                    .expect("a quorum should be available");
             }
         }
         let (mut before, mut meanwhile) = (Commits::default(), Commits::default());
@@ -96,7 +103,10 @@ impl Commits {
             let mut times = Vec::new();
             while !is_over.load(Ordering::Relaxed) {
                 let start = Instant::now();
-                leader.execute(Add(1)).await.expect("a quorum should be available");
+                leader
+                    .execute(Add(1))
+                    .await
+                    .expect("a quorum should be available");
                 times.push(start.elapsed());
             }
             times

@@ -193,7 +193,11 @@ impl Cluster {
         let started = Instant::now();
         let groups = join_all(networks.iter().map(|network| join(network, storage))).await;
         for group in &groups {
-            group.when().online().await.expect("the node should be running");
+            group
+                .when()
+                .online()
+                .await
+                .expect("the node should be running");
         }
         let joined_in = started.elapsed();
         // Wait until all members are voters.
@@ -202,7 +206,11 @@ impl Cluster {
             if voters == NODES {
                 break;
             }
-            groups[0].when().committed().await.expect("the node should be running");
+            groups[0]
+                .when()
+                .committed()
+                .await
+                .expect("the node should be running");
         }
         let mut members: Vec<_> = networks.into_iter().zip(groups).collect();
         members.sort_by_key(|(_, group)| !group.is_leader());
@@ -273,7 +281,10 @@ async fn above_the_floor(leader: &Group<Counter>) {
         }
         for _ in 0..CALLS / TURNS {
             let start = Instant::now();
-            leader.execute(Add(1)).await.expect("a quorum should be available");
+            leader
+                .execute(Add(1))
+                .await
+                .expect("a quorum should be available");
             ours.push(start.elapsed());
         }
     }
@@ -295,10 +306,7 @@ async fn latency(cluster: &Cluster) {
         println!("  {:<34} p50 {one:>7.1} us", "fdatasync of 4 KiB");
         // The members share one disk and the CPU of its host.
         let each = self::fsync(NODES);
-        println!(
-            "  {:<34} p50 {each:>7.1} us",
-            "concurrently, one per node"
-        );
+        println!("  {:<34} p50 {each:>7.1} us", "concurrently, one per node");
         above_the_floor(leader).await;
     }
     let report = |name: &str, since, (p50, p99): (f64, f64)| {
@@ -322,7 +330,10 @@ async fn latency(cluster: &Cluster) {
         move || {
             let group = group.clone();
             async move {
-                group.execute(Add(1)).await.expect("a quorum should be available");
+                group
+                    .execute(Add(1))
+                    .await
+                    .expect("a quorum should be available");
             }
         }
     };
@@ -331,7 +342,10 @@ async fn latency(cluster: &Cluster) {
         move || {
             let group = group.clone();
             async move {
-                group.query((), Strong).await.expect("a quorum should be available");
+                group
+                    .query((), Strong)
+                    .await
+                    .expect("a quorum should be available");
             }
         }
     };
@@ -363,7 +377,10 @@ async fn latency(cluster: &Cluster) {
     );
     let since = cluster.since();
     let everywhere = times(|| async {
-        let executed = leader.execute(Add(1)).await.expect("a quorum should be available");
+        let executed = leader
+            .execute(Add(1))
+            .await
+            .expect("a quorum should be available");
         for (_, group) in &cluster.members {
             group
                 .when()
@@ -384,7 +401,12 @@ async fn throughput(cluster: &Cluster) {
         let mut calls = FuturesUnordered::new();
         while start.elapsed() < SPAN {
             while calls.len() < in_flight {
-                calls.push(leader.feed(Add(1)).await.expect("the group should be running"));
+                calls.push(
+                    leader
+                        .feed(Add(1))
+                        .await
+                        .expect("the group should be running"),
+                );
             }
             let executed = calls.next().await.expect("calls should be in flight");
             executed.expect("a quorum should be available");
@@ -437,7 +459,10 @@ async fn leader_leaves(mut cluster: Cluster) {
     if old == survivor.leader() {
         changed.await.expect("the node should be running");
     }
-    survivor.execute(Add(1)).await.expect("a quorum should be available");
+    survivor
+        .execute(Add(1))
+        .await
+        .expect("a quorum should be available");
     println!("  leader leaves: next commit after {:.1?}", start.elapsed());
     leaving.await.expect("the task panicked");
     for (network, _) in &cluster.members {
@@ -461,9 +486,17 @@ fn apart() -> Vec<(Runtime, Network, Group<Counter>)> {
     for (runtime, _, group) in &members {
         runtime.block_on(async {
             while group.status().voters.len() < NODES {
-                group.when().committed().await.expect("the node should be running");
+                group
+                    .when()
+                    .committed()
+                    .await
+                    .expect("the node should be running");
             }
-            group.when().online().await.expect("the node should be running");
+            group
+                .when()
+                .online()
+                .await
+                .expect("the node should be running");
         });
     }
     members
@@ -504,7 +537,12 @@ fn leader_dies() {
     let start = Instant::now();
     runtime.shutdown_background();
     let (survivor, _, survivors) = &members[0];
-    survivor.block_on(async { survivors.execute(Add(1)).await.expect("a quorum should be available") });
+    survivor.block_on(async {
+        survivors
+            .execute(Add(1))
+            .await
+            .expect("a quorum should be available")
+    });
     let took = start.elapsed();
     let timeouts = took.as_secs_f64() / ConsensusConfig::default().election_timeout.as_secs_f64();
     println!(" leader dies: next commit after {took:.2?}, {timeouts:.2} election timeouts");
@@ -578,7 +616,9 @@ fn fsync(concurrency: usize) -> f64 {
         let threads: Vec<_> = (0..concurrency)
             .map(|number| scope.spawn(move || one(number)))
             .collect();
-        let times = threads.into_iter().map(|it| it.join().expect("the task panicked"));
+        let times = threads
+            .into_iter()
+            .map(|it| it.join().expect("the task panicked"));
         times.flatten().collect::<Vec<_>>()
     });
     percentiles(times).0

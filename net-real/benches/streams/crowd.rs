@@ -45,7 +45,10 @@ pub(crate) async fn measure() {
     for mut consumer in consumers {
         readers.push(tokio::spawn(async move {
             for sequence in 0..MESSAGES {
-                let (message, meta) = consumer.recv_with_meta().await.expect("the node should be running");
+                let (message, meta) = consumer
+                    .recv_with_meta()
+                    .await
+                    .expect("the node should be running");
                 assert_eq!((message.len(), meta.sequence), (LEN, sequence));
             }
         }));

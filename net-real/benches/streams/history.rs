@@ -123,7 +123,11 @@ async fn live(len: usize, messages: u64, history: Option<History>) -> Duration {
     }
     let mut producer = producer.build().expect("failed to create the producer");
     let mut consumer = to.streams().consume::<Raw>();
-    producer.when().subscribed().await.expect("the node should be running");
+    producer
+        .when()
+        .subscribed()
+        .await
+        .expect("the node should be running");
     let message = Raw::from(vec![7; len]);
     let before = KEPT_BYTES / len as u64;
     let mut took = Duration::ZERO;
@@ -132,7 +136,10 @@ async fn live(len: usize, messages: u64, history: Option<History>) -> Duration {
         let begun = cpu_time();
         let reader = tokio::spawn(async move {
             for sequence in next..next + count {
-                let (_, meta) = consumer.recv_with_meta().await.expect("the node should be running");
+                let (_, meta) = consumer
+                    .recv_with_meta()
+                    .await
+                    .expect("the node should be running");
                 assert_eq!(meta.sequence, sequence);
             }
             consumer
@@ -166,7 +173,10 @@ async fn late() -> (f64, f64) {
     let consumer = to.streams().consumer::<Raw>().start(Start::Oldest);
     let mut consumer = consumer.build().expect("the node should be running");
     for sequence in 0..KEPT {
-        let (_, meta) = consumer.recv_with_meta().await.expect("the node should be running");
+        let (_, meta) = consumer
+            .recv_with_meta()
+            .await
+            .expect("the node should be running");
         assert_eq!(meta.sequence, sequence);
     }
     let late = cpu_time() - begun;

@@ -9,14 +9,14 @@
 //!
 //! `cargo bench -p smalti --bench streams [throughput|latency|crowd|memory|history]`
 
+#[path = "../common/cpu.rs"]
+mod cpu;
 mod crowd;
 mod history;
 mod memory;
 mod nats;
 #[path = "../common/process.rs"]
 mod process;
-#[path = "../common/cpu.rs"]
-mod cpu;
 
 use std::future::Future;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -64,9 +64,7 @@ fn throughput() {
             println!("skipping NATS: failed to start `nats-server`: {error}");
         })
         .ok();
-    println!(
-        "Thousands of messages delivered per second: median and range of {ROUNDS} rounds.\n"
-    );
+    println!("Thousands of messages delivered per second: median and range of {ROUNDS} rounds.\n");
     println!(
         "| bytes | consumers | Smalti, unbatched | Smalti, batched | raw quinn | NATS | batched, \
          % of quinn | batched, CPU ns per message |"
@@ -195,7 +193,10 @@ async fn streams(len: usize, messages: usize, consumers: usize, calls: Calls) ->
                 return to;
             }
             for sequence in 0..messages {
-                let (message, meta) = consumer.recv_with_meta().await.expect("the node should be running");
+                let (message, meta) = consumer
+                    .recv_with_meta()
+                    .await
+                    .expect("the node should be running");
                 assert_eq!((message.len(), meta.sequence), (len, sequence as u64));
             }
             to
@@ -264,7 +265,8 @@ async fn quinn_pair(from: &QuicEndpoint, name: &str) -> QuinnPair {
         .expect("address");
     let incoming = to.quinn().expect("open").accept().await.expect("open");
     let accepting = incoming.accept().expect("open");
-    let (dialled, accepted) = tokio::try_join!(connecting, accepting).expect("the peer should respond");
+    let (dialled, accepted) =
+        tokio::try_join!(connecting, accepting).expect("the peer should respond");
     let (mut send, _) = dialled.open_bi().await.expect("open");
     // The peer learns of a stream with its first bytes.
     send.write_all(&[0]).await.expect("open");
@@ -366,7 +368,11 @@ async fn latency() -> Vec<Duration> {
     let to = node(Some(&from)).await;
     let producer = from.streams().produce::<Raw>();
     let mut consumer = to.streams().consume::<Raw>();
-    producer.when().subscribed().await.expect("the node should be running");
+    producer
+        .when()
+        .subscribed()
+        .await
+        .expect("the node should be running");
     let origin = Instant::now();
     let reader = tokio::spawn(async move {
         let mut delays = Vec::with_capacity(LATENCY_MESSAGES);

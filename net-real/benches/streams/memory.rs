@@ -32,7 +32,10 @@ async fn stopped() {
     let mut events = producer.events();
     let reader = tokio::spawn(async move {
         for sequence in 0..MILLIONS * 1_000_000 {
-            let (_, meta) = consumer.recv_with_meta().await.expect("the node should be running");
+            let (_, meta) = consumer
+                .recv_with_meta()
+                .await
+                .expect("the node should be running");
             assert_eq!(meta.sequence, sequence, "a message was lost");
         }
     });
@@ -65,7 +68,11 @@ async fn idle() {
     let to = node(Some(&from)).await;
     let producer = from.streams().produce::<Raw>();
     let first = to.streams().consume::<Raw>();
-    producer.when().subscribed().await.expect("the node should be running");
+    producer
+        .when()
+        .subscribed()
+        .await
+        .expect("the node should be running");
     let before = resident();
     let others: Vec<_> = (0..SUBSCRIPTIONS)
         .map(|_| to.streams().consume::<Raw>())

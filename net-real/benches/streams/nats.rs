@@ -33,7 +33,11 @@ impl Server {
             process,
             address: String::new(),
         };
-        let log = server.process.stderr.as_mut().expect("the output should be piped");
+        let log = server
+            .process
+            .stderr
+            .as_mut()
+            .expect("the output should be piped");
         for line in BufReader::new(log).lines() {
             if let Some((_, address)) = line?.split_once("client connections on ") {
                 server.address = address.trim().to_owned();

@@ -95,7 +95,9 @@ enum Failure {
     #[error("interrupted")]
     Interrupted,
     /// The dashboard's HTTP address cannot be bound.
-    #[error("failed to serve the dashboard at {address}: {reason}; choose another address with --http")]
+    #[error(
+        "failed to serve the dashboard at {address}: {reason}; choose another address with --http"
+    )]
     Http {
         address: std::net::SocketAddr,
         #[source]

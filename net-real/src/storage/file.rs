@@ -162,7 +162,8 @@ impl StoreFile {
     /// Writes a commit marker, which becomes durable with the next sync. Commits alternate between
     /// two slots, so one marker is intact if a write is torn.
     pub(super) fn mark(&self, marker: Mark) -> io::Result<()> {
-        self.file.write_at(mark_at(marker.commits), &marker.encode())
+        self.file
+            .write_at(mark_at(marker.commits), &marker.encode())
     }
 
     /// Reads the whole file, writes it back and syncs it.

@@ -366,17 +366,17 @@ mod tests {
                 token(good, r#"{"sub":"a","sub":"b"}"#),
                 "duplicate key `sub`",
             ),
-            (
-                token(good, r#"{"x":[{"y":1,"y":2}]}"#),
-                "duplicate key `y`",
-            ),
+            (token(good, r#"{"x":[{"y":1,"y":2}]}"#), "duplicate key `y`"),
             (
                 token(r#"{"alg":"none","alg":"HS256"}"#, "{}"),
                 "duplicate key `alg`",
             ),
             (token(good, r#"{"exp":"tomorrow"}"#), "invalid type: string"),
             (token(good, r#"{"exp":null}"#), "invalid type: null"),
-            (token(good, r#"{"aud":7}"#), "failed to parse the token's claims"),
+            (
+                token(good, r#"{"aud":7}"#),
+                "failed to parse the token's claims",
+            ),
             (token(good, r#"{"sub":["a"]}"#), "invalid type: sequence"),
             (token(good, r#"{"cnf":{"kid":7}}"#), "invalid type: integer"),
             (token(good, "{} x"), "trailing"),

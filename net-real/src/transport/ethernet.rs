@@ -160,7 +160,10 @@ async fn address_that_received_packets_is_announced_first() {
     let ours = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 2));
     let (a, b) = (bind("a", Some(ours)), bind("b", Some(ours)));
     let address = SocketAddr::from((ours, port_of(&a)));
-    assert!(!a.addresses().contains(&address), "the address should be omitted because there are too many");
+    assert!(
+        !a.addresses().contains(&address),
+        "the address should be omitted because there are too many"
+    );
     let changed = a.addresses_changed();
     let b_at = vec![(OTHERS, port_of(&b)).into()];
     let dial = a.dial(Some(SecretKey::from("b").peer_id()), b_at, PROTOCOL);

@@ -14,7 +14,9 @@ fn section(heading: &str) -> &'static str {
     let (_, rest) = PAGE
         .split_once(&format!("\n## {heading}\n"))
         .expect("the heading exists");
-    rest.split("\n## ").next().expect("split yields at least one item")
+    rest.split("\n## ")
+        .next()
+        .expect("split yields at least one item")
 }
 
 /// Asserts that each field has a row in the section, including its value if that fits on one line.

@@ -32,7 +32,8 @@ async fn nodes_with_the_same_network_secret_discover_each_other_using_the_dht() 
     let mut catalog = a.discovery().catalog_watch();
     let met = catalog.wait_for(|catalog| catalog.get(&b.local().id()).is_some());
     let met = tokio::time::timeout(PATIENCE, met).await;
-    met.expect("the nodes discover each other").expect("the node runs");
+    met.expect("the nodes discover each other")
+        .expect("the node runs");
     assert_eq!(stranger.discovery().catalog().peers_count(), 0);
     for node in [a, b, stranger] {
         node.shutdown().await;

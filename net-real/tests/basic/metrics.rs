@@ -44,12 +44,17 @@ async fn get(network: &Network, path: &str) -> (u16, String) {
         Ok::<_, std::io::Error>(answer)
     };
     let answer = soon("a response", asked).await.expect("the node responds");
-    let (head, text) = answer.split_once("\r\n\r\n").expect("the response has headers");
+    let (head, text) = answer
+        .split_once("\r\n\r\n")
+        .expect("the response has headers");
     let status = head
         .split(' ')
         .nth(1)
         .and_then(|status| status.parse().ok());
-    (status.expect("the response has a status code"), text.to_owned())
+    (
+        status.expect("the response has a status code"),
+        text.to_owned(),
+    )
 }
 
 /// Returns the documented metrics and their types.
@@ -221,6 +226,9 @@ async fn idle_clients_do_not_block_other_requests() {
         silent.push(TcpStream::connect(address).await.unwrap());
     }
     let answered = tokio::time::timeout(Duration::from_secs(15), get(&network, "/livez")).await;
-    assert_eq!(answered.expect("idle clients do not block the probe").0, 200);
+    assert_eq!(
+        answered.expect("idle clients do not block the probe").0,
+        200
+    );
     soon("the end", network.shutdown()).await;
 }

@@ -35,7 +35,11 @@ pub(crate) struct Nat {
 impl Nat {
     fn accepts(&self, from: SocketAddr) -> bool {
         match *self.policy.lock().expect("the lock is not poisoned") {
-            InboundPolicy::Replies => self.sent_to.lock().expect("the lock is not poisoned").contains(&from),
+            InboundPolicy::Replies => self
+                .sent_to
+                .lock()
+                .expect("the lock is not poisoned")
+                .contains(&from),
             InboundPolicy::Only(address) => from == address,
         }
     }

@@ -72,7 +72,11 @@ impl Pair {
     ) {
         let (before, counted) = (self.bond(), self.node.network.violations());
         attack(Attacker::new(&self.node).await).await;
-        assert_eq!(self.bond(), before, "the bond between the members was disrupted");
+        assert_eq!(
+            self.bond(),
+            before,
+            "the bond between the members was disrupted"
+        );
         assert_eq!(self.node.network.violations(), counted + violations);
         assert_eq!(self.other.network.violations(), 0);
     }
@@ -492,7 +496,8 @@ async fn writer_message_from_a_member_without_the_write_key_closes_its_link() {
                 relay: None,
                 message,
             };
-            let payload = smalti_base::wire::encode(&envelope).expect("the envelope can be encoded");
+            let payload =
+                smalti_base::wire::encode(&envelope).expect("the envelope can be encoded");
             link.say(&short_message(attacker.group, &payload)).await;
             assert_eq!(link.close_code().await, CloseCode::GROUP_NOT_WRITER);
         })

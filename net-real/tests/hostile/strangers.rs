@@ -244,7 +244,8 @@ async fn others_are_served_while_a_thousand_hostile_streams_hang() {
 
 /// Returns the resident memory of this process, which includes both ends of all connections.
 fn resident_bytes() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").expect("/proc/self/status is readable");
+    let status =
+        std::fs::read_to_string("/proc/self/status").expect("/proc/self/status is readable");
     let line = status
         .lines()
         .find(|line| line.starts_with("VmRSS:"))

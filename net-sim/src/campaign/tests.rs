@@ -219,7 +219,10 @@ fn replay_prints_hash_events_time_and_requested_details() {
     ] {
         assert!(text.contains(part), "{text} lacks {part}");
     }
-    assert!(!text.contains("note") && !text.contains("generated"), "{text}");
+    assert!(
+        !text.contains("note") && !text.contains("generated"),
+        "{text}"
+    );
 
     let (code, text) = campaign("replay brittle --seed 5 --dump=1..3 --faults");
     assert_eq!(code, 0);

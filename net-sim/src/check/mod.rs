@@ -246,7 +246,10 @@ mod tests {
     use crate::operation_enabled;
 
     /// Returns a simulation that fails from seed 3 on, because a partition hides a peer.
-    #[expect(clippy::disallowed_methods, reason = "applications may use tokio's timers")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "applications may use tokio's timers"
+    )]
     fn fails_late(seed: u64) -> Simulation {
         Simulation::new(seed)
             .host("alice", |network| async move {

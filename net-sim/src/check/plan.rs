@@ -61,9 +61,7 @@ impl Plan {
         if let Some(file) = variable("SMALTI_REPLAY") {
             let reduced = Reduced::load(Path::new(&file));
             let reduced = reduced.map_err(|error| {
-                format!(
-                    "SMALTI_REPLAY is not a replay file from a failed test: {error}"
-                )
+                format!("SMALTI_REPLAY is not a replay file from a failed test: {error}")
             })?;
             return Ok(Self {
                 seeds: reduced.seed..reduced.seed + 1,
@@ -78,7 +76,9 @@ impl Plan {
                 .parse()
                 .ok()
                 .filter(|seed| *seed < u64::MAX)
-                .ok_or_else(|| format!("SMALTI_SEED={text} is not a valid seed; use a number like 17"))?;
+                .ok_or_else(|| {
+                    format!("SMALTI_SEED={text} is not a valid seed; use a number like 17")
+                })?;
             return Ok(Self {
                 seeds: seed..seed + 1,
                 limit: None,

@@ -56,7 +56,11 @@ impl fmt::Display for Progress {
         for (seed, run) in &self.running {
             let elapsed = run.since.elapsed();
             if elapsed > EVERY {
-                write!(f, ", seed {seed} has been running for {} s", elapsed.as_secs())?;
+                write!(
+                    f,
+                    ", seed {seed} has been running for {} s",
+                    elapsed.as_secs()
+                )?;
                 if let Some((host, simulated)) = run.pulse.read()
                     && let Some(host) = run.hosts.get(host.0 as usize)
                 {

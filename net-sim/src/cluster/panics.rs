@@ -98,7 +98,9 @@ fn note(info: &PanicHookInfo<'_>) -> bool {
             let payload = info.payload();
             let words = payload.downcast_ref::<&str>().copied();
             let words = words.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
-            let message = words.unwrap_or("a panic with a non-string payload").to_owned();
+            let message = words
+                .unwrap_or("a panic with a non-string payload")
+                .to_owned();
             let location = info
                 .location()
                 .map_or_else(String::new, ToString::to_string);

@@ -41,7 +41,10 @@ mod tests {
     use crate::Simulation;
 
     #[test]
-    #[expect(clippy::disallowed_methods, reason = "applications may use tokio's timers")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "applications may use tokio's timers"
+    )]
     fn probe_reports_the_running_host_and_time() {
         let waits = |_| async {
             tokio::time::sleep(Duration::from_secs(2)).await;

@@ -25,7 +25,10 @@ fn half_written(seed: u64) -> SimDisk {
 fn sectors(disk: &SimDisk) -> Vec<u8> {
     let contents = disk.contents(NAME).unwrap();
     let sectors = contents.chunks(512).map(|sector| {
-        assert!(sector.iter().all(|byte| *byte == sector[0]), "a sector is torn");
+        assert!(
+            sector.iter().all(|byte| *byte == sector[0]),
+            "a sector is torn"
+        );
         sector[0]
     });
     sectors.collect()

@@ -634,7 +634,9 @@ fn link_opens_once_and_delivers_without_gaps_under_faults() {
                     }
                     LinkInput::Message(link, _, number) => {
                         messages += 1;
-                        let expected = open.get_mut(link).expect("messages arrive only on open links");
+                        let expected = open
+                            .get_mut(link)
+                            .expect("messages arrive only on open links");
                         assert_eq!(number, expected, "seed {seed} {link:?}");
                         *expected += 1;
                     }

@@ -58,7 +58,11 @@ fn replaying_changes_reproduces_contents() {
             let mut again = map.changes(version);
             let first = again.next().await.ok_or("the map has stopped")??;
             assert!(first.version.index > version.index);
-            assert_eq!(first.change, MapChange::Inserted(1, 0), "the feed resumes with the next change of round 25");
+            assert_eq!(
+                first.change,
+                MapChange::Inserted(1, 0),
+                "the feed resumes with the next change of round 25"
+            );
             map.leave().await?;
             while again.next().await.is_some() {}
             Ok(())

@@ -97,7 +97,10 @@ async fn follow(network: Network) -> AppResult {
         Some(at.generation)
     );
     let reached = timeout(Duration::from_secs(5), map.when().reaches(given_up)).await;
-    assert!(reached.is_err(), "a discarded version must never be reached");
+    assert!(
+        reached.is_err(),
+        "a discarded version must never be reached"
+    );
     Ok(())
 }
 

@@ -53,7 +53,11 @@ fn readers_follow_through_loss_of_all_writers() {
             let life = *lives.borrow() + 1;
             *lives.borrow_mut() = life;
             let kept = if life == 1 { 0 } else { 50 };
-            assert_eq!(map.len(), kept, "the writer should be restored from the readers");
+            assert_eq!(
+                map.len(),
+                kept,
+                "the writer should be restored from the readers"
+            );
             for key in 0..50 {
                 map.insert(key, life).await?;
             }
@@ -163,7 +167,10 @@ async fn never_online(network: Network, config: CollectionConfig) -> AppResult {
         .with_config(config)
         .online_reader();
     let waited = timeout(Duration::from_secs(20), opened).await;
-    assert!(waited.is_err(), "the node should not find a compatible member");
+    assert!(
+        waited.is_err(),
+        "the node should not find a compatible member"
+    );
     Ok(())
 }
 

@@ -188,7 +188,10 @@ fn reader_with_different_key_type_stops_at_first_write() {
             map.when().offline().await?;
             assert!(matches!(map.status().stopped, Some(Stopped::Refused(_))));
             assert_eq!(map.online().await, Err(OpenError::Schema(conflict())));
-            assert!(map.is_empty(), "entries that cannot be decoded must not be visible");
+            assert!(
+                map.is_empty(),
+                "entries that cannot be decoded must not be visible"
+            );
             Ok(())
         });
     simulation.run().unwrap();

@@ -143,7 +143,10 @@ fn every_command_requires_all_proofs_of_a_writer() {
         Ok(network.operate(a, group, Operation::Delete).await?)
     };
     let simulation = simulation.host_with("operator", closed, operator);
-    simulation.duration(secs(600)).run().expect("the simulation should succeed");
+    simulation
+        .duration(secs(600))
+        .run()
+        .expect("the simulation should succeed");
 }
 
 #[test]
@@ -188,7 +191,10 @@ fn a_node_without_a_ticket_or_the_write_key_exchanges_no_backup() {
         Ok(())
     };
     let simulation = simulation.host_with("operator", closed, operator);
-    simulation.duration(secs(300)).run().expect("the simulation should succeed");
+    simulation
+        .duration(secs(300))
+        .run()
+        .expect("the simulation should succeed");
 }
 
 #[test]
@@ -310,7 +316,10 @@ fn a_named_operator_with_keys_accepts_only_the_group_of_those_keys() {
     };
     let configure = move |builder| closed(builder).with_secret_key(key.clone());
     let simulation = simulation.host_with("operator", configure, operator);
-    simulation.duration(secs(120)).run().expect("the simulation should succeed");
+    simulation
+        .duration(secs(120))
+        .run()
+        .expect("the simulation should succeed");
 }
 
 #[test]

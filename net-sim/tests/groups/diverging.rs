@@ -134,7 +134,9 @@ fn run(too_much: [u64; 3]) -> Told {
             control.wait_until(goes_on).await;
         }
     });
-    simulation.run().expect("the members should detect the divergence and continue");
+    simulation
+        .run()
+        .expect("the members should detect the divergence and continue");
     told.take()
 }
 

@@ -128,7 +128,9 @@ fn group_stays_available_after_leader_crash() {
             control
                 .wait_until(|| notes.acknowledged().len() == count)
                 .await;
-            let leader = notes.leader_of("a").expect("a leader accepted the commands");
+            let leader = notes
+                .leader_of("a")
+                .expect("a leader accepted the commands");
             control.crash(leader.as_str());
             let crashed_at = control.elapsed();
             let left: Vec<&str> = HOSTS.into_iter().filter(|host| *host != leader).collect();
@@ -170,7 +172,10 @@ fn storage_mismatch_is_reported_on_both_sides_and_creates_no_group() {
                     events.recv().await.transpose()?
                 {
                     let text = difference.to_string();
-                    assert!(text.contains("in memory, but the other node stores it on disk"), "{text}");
+                    assert!(
+                        text.contains("in memory, but the other node stores it on disk"),
+                        "{text}"
+                    );
                     // Keep running, so that "c" can discover this node.
                     tokio::time::sleep(Duration::from_secs(20)).await;
                     return Ok(());

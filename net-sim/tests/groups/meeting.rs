@@ -118,7 +118,9 @@ fn meet(
             assert!(first.is_some(), "the group should have a leader");
         }
     });
-    simulation.run().expect("the split brain should be resolved");
+    simulation
+        .run()
+        .expect("the split brain should be resolved");
     let acknowledged = notes.acknowledged().into_iter().collect();
     (acknowledged, notes.kept_by("a"), told)
 }

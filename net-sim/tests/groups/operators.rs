@@ -272,5 +272,7 @@ fn a_node_that_names_operators_accepts_only_those_and_requires_no_write_key() {
         let is_done = wait_for.clone();
         async move { control.wait_until(|| *is_done.borrow()).await }
     });
-    simulation.run().expect("only commands from named operators should be accepted");
+    simulation
+        .run()
+        .expect("only commands from named operators should be accepted");
 }

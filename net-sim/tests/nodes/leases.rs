@@ -81,7 +81,10 @@ fn workers(seed: u64, faults: FaultPlan) -> Simulation {
                 judged.done.set(0);
                 network.clock().sleep(Duration::from_secs(60)).await;
                 let done = judged.done.get();
-                assert!(done >= 2, "the critical section completed only {done} times");
+                assert!(
+                    done >= 2,
+                    "the critical section completed only {done} times"
+                );
                 Ok(())
             }
         });

@@ -72,7 +72,9 @@ fn bootstrap_peer_is_found_by_id_alone() {
             }
         })
     });
-    simulation.run().expect("the nodes should discover each other");
+    simulation
+        .run()
+        .expect("the nodes should discover each other");
 }
 
 #[test]

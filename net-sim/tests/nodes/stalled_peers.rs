@@ -116,7 +116,10 @@ impl Peer {
         encode_frame(&hello, HELLO_LEN_MAX, &mut frame)?;
         let mut stream = Stream::from(connection.open().await?);
         write(&mut stream.send, frame.freeze()).await?;
-        stream.next().await?.ok_or("expected a hello from the node")?;
+        stream
+            .next()
+            .await?
+            .ok_or("expected a hello from the node")?;
         Ok(connection)
     }
 
@@ -251,7 +254,10 @@ fn neighbour_that_stops_reading_is_disconnected() {
         // The node has lost its only neighbour, so it sends a new request to the only peer that it
         // knows.
         let again = timeout(CLOSE_TIMEOUT, connection.accept()).await??;
-        let frame = Stream::from(again).next().await?.ok_or("expected a neighbour request")?;
+        let frame = Stream::from(again)
+            .next()
+            .await?
+            .ok_or("expected a neighbour request")?;
         assert!(matches!(decode(&frame)?, Received::Neighbor { .. }));
         let taken = link.abandoned().await?;
         assert!(taken <= CLOSE_TIMEOUT + A_MOMENT, "took {taken:?}");
@@ -329,7 +335,10 @@ fn leave_message_reaches_neighbour_that_reads_late_and_keeps_sending() {
                 last = records.into_iter().next_back();
             }
         }
-        let last = last.ok_or("expected gossip from the node")?.entry.verify()?;
+        let last = last
+            .ok_or("expected gossip from the node")?
+            .entry
+            .verify()?;
         assert!(last.is_departed(), "the last entry received is {last:?}");
         Ok(())
     });

@@ -69,7 +69,10 @@ fn consumer(network: &Network, start: Start) -> ConsumerBuilder<Order> {
 }
 
 async fn take(consumer: &mut Consumer<Order>) -> Result<(Order, Meta), &'static str> {
-    consumer.recv_with_meta().await.ok_or("the node has stopped")
+    consumer
+        .recv_with_meta()
+        .await
+        .ok_or("the node has stopped")
 }
 
 /// Receives all orders of a single producer from `next` on, and calls `each` after each order.
@@ -132,7 +135,10 @@ fn late_slow_and_reconnecting_consumers_receive_whole_history() {
             }
             while let Some(event) = futures_util::FutureExt::now_or_never(events.recv()) {
                 let is_missing = matches!(event, Some(Ok(ConsumerEvent::Lagged { .. })));
-                assert!(!is_missing, "filtered messages must not be reported as missing");
+                assert!(
+                    !is_missing,
+                    "filtered messages must not be reported as missing"
+                );
             }
             Ok(())
         };
@@ -365,7 +371,10 @@ struct Book {
 
 impl Fold<Order> for Book {
     fn fold(&mut self, order: Order) {
-        assert_eq!(order.number, self.orders, "orders must be folded in order without gaps");
+        assert_eq!(
+            order.number, self.orders,
+            "orders must be folded in order without gaps"
+        );
         self.orders += 1;
         self.sum += order.number;
         self.texts.push(order.text);
@@ -391,7 +400,9 @@ fn view_converges_to_producer_state_under_faults() {
                 if books.changed().await.is_err() {
                     return Err("the node has stopped".into());
                 }
-                let book = books.get(&producer).ok_or("the view has no state for the producer")?;
+                let book = books
+                    .get(&producer)
+                    .ok_or("the view has no state for the producer")?;
                 assert_eq!(book.sum, book.orders * book.orders.saturating_sub(1) / 2);
                 assert_eq!(book.orders, book.texts.len() as u64);
                 if book.orders == LEN {

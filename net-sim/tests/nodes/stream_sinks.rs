@@ -34,7 +34,10 @@ fn a_sink_waits_when_its_last_consumer_has_died() {
                 tokio::spawn(async move {
                     while let Ok(()) = producer.feed(Raw::from(vec![0; 4_096])).await {
                         let sent = sent.fetch_add(1, Ordering::Relaxed);
-                        assert!(sent < 100_000, "the sink accepts messages without any consumer");
+                        assert!(
+                            sent < 100_000,
+                            "the sink accepts messages without any consumer"
+                        );
                     }
                 });
                 std::future::pending().await
@@ -141,5 +144,8 @@ fn closing_last_handle_stops_producer_in_bounded_time() {
         .run()
         .expect("the simulation should succeed");
     assert!(closed.load(Ordering::Relaxed), "`close` should complete");
-    assert!(seen.load(Ordering::Relaxed), "the consumer should be notified");
+    assert!(
+        seen.load(Ordering::Relaxed),
+        "the consumer should be notified"
+    );
 }

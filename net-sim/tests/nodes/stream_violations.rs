@@ -64,7 +64,10 @@ fn undecodable_message_is_skipped_and_reported() {
             let mut events = consumer.events();
             let mut received = Vec::new();
             while received.last() != Some(&LAST) {
-                let (Number(number), meta) = consumer.recv_with_meta().await.ok_or("the stream has ended")?;
+                let (Number(number), meta) = consumer
+                    .recv_with_meta()
+                    .await
+                    .ok_or("the stream has ended")?;
                 assert_eq!(meta.sequence, number);
                 received.push(number);
             }

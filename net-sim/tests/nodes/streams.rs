@@ -91,10 +91,11 @@ async fn consume(network: Network, producers: Vec<PeerId>) -> AppResult {
     for (producer, missing) in missing {
         let announced = announced.get(&producer).copied().unwrap_or(0);
         if announced < missing {
-            return Err(
-                format!("{missing} messages of {producer:?} are missing, but only {announced} were \
-                     reported").into(),
-            );
+            return Err(format!(
+                "{missing} messages of {producer:?} are missing, but only {announced} were \
+                     reported"
+            )
+            .into());
         }
     }
     Ok(())

@@ -144,7 +144,10 @@ fn node_without_ticket_is_not_admitted_through_lax_member() {
             let said = open(&network).await?;
             said.insert(local.short(), 1).await?;
             network.clock().sleep(Duration::from_secs(60)).await;
-            assert!(!said.view().contains_key("late"), "the node without a ticket was admitted");
+            assert!(
+                !said.view().contains_key("late"),
+                "the node without a ticket was admitted"
+            );
             Ok(())
         };
         Simulation::new(seed)
@@ -214,7 +217,10 @@ fn collection_admits_only_ticket_holders_under_clock_skew() {
         simulation.host("late", |network| async move {
             let said = open(&network).await?;
             network.clock().sleep(Duration::from_secs(60)).await;
-            assert!(said.view().is_empty(), "a node without a ticket can read the collection");
+            assert!(
+                said.view().is_empty(),
+                "a node without a ticket can read the collection"
+            );
             let own = pass(&network, network.local().id(), Duration::from_secs(9_999));
             network.discovery().add_ticket(own)?;
             said.insert("late".to_owned(), 1).await?;

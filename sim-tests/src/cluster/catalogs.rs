@@ -232,7 +232,9 @@ impl Catalogs {
                 match before.filter(|before| before.incarnation == incarnation) {
                     Some(before) if before.gone == Gone::Departed => {
                         let (host, id) = (name(*host), entry.id());
-                        return Err(format!("{host} rediscovered {id} after receiving its departure"));
+                        return Err(format!(
+                            "{host} rediscovered {id} after receiving its departure"
+                        ));
                     }
                     Some(before) if before.gone == Gone::GivenUp => findings.reach(BACK),
                     Some(_) | None => {}

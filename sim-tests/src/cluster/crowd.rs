@@ -114,7 +114,10 @@ impl Scenario for Crowd {
             let (done, dropped, findings) = (done.clone(), dropped.clone(), noted.clone());
             async move {
                 let result = script(&control, size, &done, &dropped).await;
-                findings.measure(format!("all messages were delivered after {:?}", control.elapsed()));
+                findings.measure(format!(
+                    "all messages were delivered after {:?}",
+                    control.elapsed()
+                ));
                 findings.conclude(result);
             }
         });

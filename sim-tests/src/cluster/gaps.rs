@@ -133,7 +133,9 @@ impl<L: Copy + PartialEq> Gaps<L> {
         };
         if rest > self.fresh + self.doubtful {
             let told = self.due + self.fresh + self.doubtful;
-            return Err(format!("{missing} readings are missing, but only {told} were reported as lost"));
+            return Err(format!(
+                "{missing} readings are missing, but only {told} were reported as lost"
+            ));
         }
         self.due = 0;
         let of_doubtful = rest.saturating_sub(self.fresh);
@@ -193,7 +195,10 @@ mod tests {
         gaps.told(1);
         gaps.all_taken();
         assert!(gaps.take('a', 2, 0).is_err(), "nothing is missing");
-        assert!(begun().take('a', 1, 0).is_err(), "the reading is a duplicate");
+        assert!(
+            begun().take('a', 1, 0).is_err(),
+            "the reading is a duplicate"
+        );
     }
 
     #[test]

@@ -220,7 +220,9 @@ impl Board {
                 *missing += messages;
             }
             Err(cause) => {
-                return Err(format!("{consumer} received {reading:?} from {producer}: {cause}"));
+                return Err(format!(
+                    "{consumer} received {reading:?} from {producer}: {cause}"
+                ));
             }
         }
         Ok(())

@@ -256,9 +256,7 @@ impl Run {
             return Err(failure);
         }
         if let Some(cause) = why_unsettled() {
-            return Err(format!(
-                "{SETTLES_WITHIN:?} after the last fault: {cause}"
-            ));
+            return Err(format!("{SETTLES_WITHIN:?} after the last fault: {cause}"));
         }
         self.parts.iter().try_for_each(|part| part.judge())
     }

@@ -38,12 +38,8 @@ impl<C: Contents> Follower<C> {
             }
         }
         (self.at, self.may_go_on) = (Some(version), true);
-        C::follow(&mut self.contents, change).map_err(|cause| {
-            format!(
-                "at {version:?}: {cause}; contents: {:?}",
-                self.contents
-            )
-        })
+        C::follow(&mut self.contents, change)
+            .map_err(|cause| format!("at {version:?}: {cause}; contents: {:?}", self.contents))
     }
 
     /// Replaces the contents after the feed has lagged.

@@ -231,7 +231,9 @@ impl<C: Kind> Handle<C> {
         if let Some(local) = self.reader.version()
             && !reaches(local, version)
         {
-            return Err(format!("the local version is {local:?} after a strong read of {version:?}"));
+            return Err(format!(
+                "the local version is {local:?} after a strong read of {version:?}"
+            ));
         }
         for (place, slot) in places.into_iter().zip(C::slots()) {
             let seen = Seen::held(C::held(&view, *slot));

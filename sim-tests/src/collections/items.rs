@@ -244,9 +244,14 @@ impl Items {
         }
         for item in &present {
             let put = self.puts.get(item);
-            let put = put.ok_or_else(|| format!("item {item} is present but was never inserted"))?;
+            let put =
+                put.ok_or_else(|| format!("item {item} is present but was never inserted"))?;
             match put.fate {
-                Fate::Refused => return Err(format!("item {item} is present but its insertion was rejected")),
+                Fate::Refused => {
+                    return Err(format!(
+                        "item {item} is present but its insertion was rejected"
+                    ));
+                }
                 Fate::Done(at, ()) if at.generation != generation => {
                     return Err(format!(
                         "item {item} is present but was inserted in a discarded generation"
@@ -332,7 +337,10 @@ impl Items {
             if let Some(last) = last_of.insert(put.handle, *item)
                 && last > *item
             {
-                return Err(format!("{} inserted {item} before {last}, but the items are in the opposite order", put.handle));
+                return Err(format!(
+                    "{} inserted {item} before {last}, but the items are in the opposite order",
+                    put.handle
+                ));
             }
         }
         let mut last_of: BTreeMap<ClientId, Index> = BTreeMap::new();
@@ -468,8 +476,12 @@ impl Items {
                     ));
                 }
                 Some(_) => {}
-                None => return Err(format!("a feed reported the removal of {seen} items at {at}, which no client \
-                     requested")),
+                None => {
+                    return Err(format!(
+                        "a feed reported the removal of {seen} items at {at}, which no client \
+                     requested"
+                    ));
+                }
             }
         }
         Ok(())

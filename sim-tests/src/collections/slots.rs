@@ -258,7 +258,9 @@ impl Slots {
                 winners += u32::from(seen.done);
                 let told = if seen.done { Some(written) } else { seen.held };
                 let Some(told) = told else {
-                    return Err(format!("the write of {written} failed although the value was not set"));
+                    return Err(format!(
+                        "the write of {written} failed although the value was not set"
+                    ));
                 };
                 let first = *decided.get_or_insert(told);
                 if first != told || winners > 1 {

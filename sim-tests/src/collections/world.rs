@@ -209,12 +209,16 @@ impl World {
     fn check<C>(&self, error: &WriteError<C>) -> bool {
         match error {
             WriteError::OutOfBounds(_) => self.reach(OUT_OF_BOUNDS),
-            WriteError::Schema(_) => self.fail(format!("schema error although all hosts use the same type: {error}")),
+            WriteError::Schema(_) => self.fail(format!(
+                "schema error although all hosts use the same type: {error}"
+            )),
             WriteError::Command(command) => match **command {
                 CommandError::Refused(_)
                 | CommandError::Undecodable(_)
                 | CommandError::Unencodable { .. }
-                | CommandError::TooLong { .. } => self.fail(format!("a write failed unexpectedly: {error}")),
+                | CommandError::TooLong { .. } => {
+                    self.fail(format!("a write failed unexpectedly: {error}"))
+                }
                 _ => {}
             },
             _ => self.fail(format!("unknown kind of error: {error}")),

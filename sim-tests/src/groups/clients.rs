@@ -384,20 +384,27 @@ impl Listener {
             self.generation_changes += 1;
             if number != self.generation_changes {
                 let (host, missed) = (self.host, self.generation_changes);
-                let cause = format!("host {host} received generation change {number} and missed {missed}");
+                let cause =
+                    format!("host {host} received generation change {number} and missed {missed}");
                 self.clients.record().fail(cause);
             }
             match change {
                 GenerationChange::Discarded(discarded) => self.discarded(&discarded),
                 GenerationChange::Recovered(recovered) => self.recovered(&recovered).await,
                 other => {
-                    let cause = format!("host {} received an unknown generation change: {other:?}", self.host);
+                    let cause = format!(
+                        "host {} received an unknown generation change: {other:?}",
+                        self.host
+                    );
                     self.clients.record().fail(cause);
                 }
             }
         }
         if self.generation_changes == 0 {
-            let cause = format!("host {} received an event for a generation change that is not available", self.host);
+            let cause = format!(
+                "host {} received an event for a generation change that is not available",
+                self.host
+            );
             self.clients.record().fail(cause);
         }
     }

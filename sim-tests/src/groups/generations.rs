@@ -328,7 +328,11 @@ mod tests {
         };
         let mut known = Generations::default();
         known.note(at(1, 0).generation);
-        assert_eq!(ids(&known, 1, &none), Some(vec![]), "the generation was newly created");
+        assert_eq!(
+            ids(&known, 1, &none),
+            Some(vec![]),
+            "the generation was newly created"
+        );
         known.part(parting(at(1, 4), 2, Some(4), None)).unwrap();
         assert_eq!(ids(&known, 2, &none), None, "no state has been observed");
         // Generation 3 inherits nothing from 2, and 4 inherits more than the initial state of 2.

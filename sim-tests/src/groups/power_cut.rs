@@ -77,9 +77,7 @@ impl Scenario for PowerCut {
         let has_real_stores = chance(rng, 250_000);
         let slowness = [1, 10, 100][below(rng, 3) as usize];
         let drawn = vec![
-            format!(
-                "{hosts} hosts, real stores {has_real_stores}, disk slowdown {slowness}"
-            ),
+            format!("{hosts} hosts, real stores {has_real_stores}, disk slowdown {slowness}"),
             format!("{setting:?}"),
         ];
         let findings = Findings::default();

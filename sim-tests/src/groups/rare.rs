@@ -12,15 +12,15 @@ pub(super) const WRITES_LOST: &str = "a crash lost writes";
 pub(super) const SLOW_DISK: &str = "disks were slow at times";
 pub(super) const SLOW_NODE: &str = "nodes were slow at times";
 pub(super) const WRITE_FAILED: &str = "a group stopped on a host because a disk write failed";
-pub(super) const SYNC_FAILED: &str =
-    "a group stopped on a host because a disk sync failed";
+pub(super) const SYNC_FAILED: &str = "a group stopped on a host because a disk sync failed";
 pub(super) const DISK_FULL: &str = "a group stopped on a host whose disk was full";
 pub(super) const REFUSED: &str = "a host with a failed disk could not join again";
 pub(super) const STARTED_AGAIN: &str = "a host on which the group had stopped was restarted";
 pub(super) const DISCARDED: &str = "two generations met, and one was discarded";
 pub(super) const DISCARDED_WITH_DATA: &str =
     "two generations met, and one with applied commands was discarded";
-pub(super) const STALLED: &str = "the group lost its quorum without proof that the loss was permanent";
+pub(super) const STALLED: &str =
+    "the group lost its quorum without proof that the loss was permanent";
 pub(super) const ORDERED: &str = "an operator forced a recovery";
 pub(super) const NOTHING_LEFT: &str =
     "no surviving member had a log, so the recovery required an operator";
@@ -28,8 +28,7 @@ pub(super) const RECOVERED: &str = "the group was recovered with proof";
 pub(super) const RECOVERED_BY_ORDER: &str = "the group was recovered without proof, by an operator";
 pub(super) const RECOVERED_BY_PATIENCE: &str =
     "the group was recovered without proof, after a timeout";
-pub(super) const FOLLOWED_LATE: &str =
-    "a host switched to a generation that was recovered without it, and received its previous \
+pub(super) const FOLLOWED_LATE: &str = "a host switched to a generation that was recovered without it, and received its previous \
      state";
 pub(super) const LOST: &str = "an acknowledged write is missing from the final state";
 pub(super) const UNJUDGED: &str = "the initial state of a generation was never observed";

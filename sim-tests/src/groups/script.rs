@@ -132,9 +132,7 @@ impl Script {
         let took = self.control.elapsed() - begun;
         if let Some(cause) = self.clients.differs(hosts) {
             let states = self.clients.describe();
-            return Err(format!(
-                "{took:?} after the last fault: {cause}; {states}"
-            ));
+            return Err(format!("{took:?} after the last fault: {cause}; {states}"));
         }
         let counts = self.clients.judge()?;
         let reached = [

@@ -260,7 +260,10 @@ pub fn mutants(
             };
             let (name, seconds) = (name(mutant), hunt.taken.as_secs_f64());
             let shrinking = match arguments.shrink {
-                true => format!(", including {:.1} s of shrinking", hunt.shrinking.as_secs_f64()),
+                true => format!(
+                    ", including {:.1} s of shrinking",
+                    hunt.shrinking.as_secs_f64()
+                ),
                 false => String::new(),
             };
             writeln!(

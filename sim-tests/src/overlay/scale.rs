@@ -175,7 +175,9 @@ fn join(
         agreement(world)?;
         connectedness(world)
     })
-    .map_err(|cause| format!("the network has not converged after {CONVERGES_WITHIN:?}: {cause}"))?;
+    .map_err(|cause| {
+        format!("the network has not converged after {CONVERGES_WITHIN:?}: {cause}")
+    })?;
     let taken = world.now().since(joined);
     measured.push(format!(
         "converged {taken:?} after the last of {nodes} nodes joined"
@@ -217,7 +219,9 @@ fn announce(
             Err(format!("{node} has not received it"))
         })
     })
-    .map_err(|cause| format!("an announcement did not propagate within {SPREADS_WITHIN:?}: {cause}"))?;
+    .map_err(|cause| {
+        format!("an announcement did not propagate within {SPREADS_WITHIN:?}: {cause}")
+    })?;
     let taken = world.now().since(announced);
     world.run_until(announced + SPREADS_WITHIN);
     let meter = &mut world.environment_mut().0.meter;
@@ -270,8 +274,9 @@ fn join_knowing_most(
     let bootstrap: PeerAddr = world.environment().members.address(NodeIndex(0));
     ask(world, Command::Dial(vec![bootstrap]));
     let joined = world.now();
-    settle(world, CONVERGES_WITHIN, agreement)
-        .map_err(|cause| format!("a node with an almost complete catalog failed to join: {cause}"))?;
+    settle(world, CONVERGES_WITHIN, agreement).map_err(|cause| {
+        format!("a node with an almost complete catalog failed to join: {cause}")
+    })?;
     let taken = world.now().since(joined);
     world.run_until(joined + SPREADS_WITHIN);
     let meter = &world.environment().meter;

@@ -125,7 +125,8 @@ impl Shown {
         coverage: &mut Coverage,
     ) {
         let last = self.nodes[node.0 as usize].get_mut(peer);
-        let last = last.unwrap_or_else(|| panic!("{node} removed {peer}, which it never discovered"));
+        let last =
+            last.unwrap_or_else(|| panic!("{node} removed {peer}, which it never discovered"));
         last.given_up = true;
         let member = members.node(peer).map(|peer| members.member(peer));
         match member.and_then(|member| member.left.get(&last.incarnation)) {

@@ -371,7 +371,10 @@ impl Clients {
                 End::OutputLost(now)
             }
             Outcome::GivenUp => {
-                assert!(call.given_up, "{id:?} ends as cancelled, but was never cancelled");
+                assert!(
+                    call.given_up,
+                    "{id:?} ends as cancelled, but was never cancelled"
+                );
                 coverage.reach(rare::GAVE_UP);
                 End::Never
             }

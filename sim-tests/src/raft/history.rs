@@ -36,7 +36,9 @@ pub(super) fn check(
             return Err(format!("{generation}: {cause}; {explained}"));
         }
         if thoroughly && let verdict @ CheckResult::NotLinearizable(_) = judge(&accesses, first) {
-            return Err(format!("{generation}: the log order explains the history, but {verdict}"));
+            return Err(format!(
+                "{generation}: the log order explains the history, but {verdict}"
+            ));
         }
     }
     Ok(())

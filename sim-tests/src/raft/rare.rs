@@ -21,7 +21,8 @@ pub(super) const STEPPED_DOWN: &str = "a leader stepped down within its term";
 pub(super) const TWO_LEADERS: &str = "a leader was elected while an older one still led";
 pub(super) const READ_AFTER_LEADING: &str = "a leader's read was answered after it lost leadership";
 pub(super) const READ_FAILED: &str = "a read timed out";
-pub(super) const SESSION_LOST: &str = "a call ended with an unknown outcome while its node kept running";
+pub(super) const SESSION_LOST: &str =
+    "a call ended with an unknown outcome while its node kept running";
 pub(super) const OUTPUT_LOST: &str = "a command was applied, but its output was lost";
 pub(super) const GAVE_UP: &str = "a command was cancelled and never applied";
 pub(super) const GAVE_UP_TOO_LATE: &str = "a command was cancelled but still applied";
@@ -29,9 +30,9 @@ pub(super) const DUPLICATE: &str = "a command was in the log twice";
 pub(super) const RESENT: &str = "a committed command was rejected, and applied at a later index";
 pub(super) const CAUGHT_IN_CHANGE: &str =
     "the voters required by a configuration change in progress were lost";
-pub(super) const UNCLEAR: &str =
-    "only some configurations of a generation had a live majority";
-pub(super) const TOO_FEW_TO_CREATE: &str = "no group was created, and too few nodes remained to create one";
+pub(super) const UNCLEAR: &str = "only some configurations of a generation had a live majority";
+pub(super) const TOO_FEW_TO_CREATE: &str =
+    "no group was created, and too few nodes remained to create one";
 pub(super) const LEFT_GENERATION: &str =
     "a member without a log left a generation that had no quorum";
 pub(super) const LEFT_GROUP: &str = "a member left the group permanently";
@@ -58,13 +59,11 @@ pub(super) const FOLLOWED: &str =
 pub(super) const FOLLOWED_LATE: &str =
     "a member that had not participated in a recovery switched to the recovered generation";
 pub(super) const RECOVERY_LOST: &str = "a recovery lost an acknowledged write";
-pub(super) const FORK_MET: &str =
-    "a recovered generation merged with its parent";
+pub(super) const FORK_MET: &str = "a recovered generation merged with its parent";
 pub(super) const ROLLED_BACK: &str = "a rollback removed log entries from a store";
 pub(super) const ROLLED_BACK_SPARED: &str =
     "a rollback was skipped because not all other members would have detected it";
-pub(super) const ROLLED_BACK_VOTE: &str =
-    "a rollback lowered the term of a store";
+pub(super) const ROLLED_BACK_VOTE: &str = "a rollback lowered the term of a store";
 pub(super) const ROLLED_BACK_COUNTED: &str =
     "a member whose store had been rolled back became a voter again";
 pub(super) const PASSED_ON: &str = "a message was relayed by a third member";

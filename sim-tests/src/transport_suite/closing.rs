@@ -98,7 +98,10 @@ pub async fn closed_endpoint_notifies_peers_and_rejects_operations(world: World)
     let all = join(pair.b.endpoint.accept(), close);
     let (accepted, ()) = pair.a.within("the close", all).await;
     assert!(accepted.is_none());
-    let seen = pair.a.within("the close notification", pair.a_to_b.closed()).await;
+    let seen = pair
+        .a
+        .within("the close notification", pair.a_to_b.closed())
+        .await;
     assert_eq!(seen, by_peer(CloseCode::GRACEFUL_SHUTDOWN, ""));
     let code = CloseCode::GRACEFUL_SHUTDOWN;
     let local = Some(ConnectionError::ClosedLocally { code });

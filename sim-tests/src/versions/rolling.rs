@@ -214,7 +214,9 @@ impl Run {
         let begun = self.control.elapsed();
         while let Some(why) = self.tries().await? {
             if self.control.elapsed() - begun > GAP_MAX {
-                return Err(format!("all voters know the new command, but it was rejected: {why}"));
+                return Err(format!(
+                    "all voters know the new command, but it was rejected: {why}"
+                ));
             }
         }
         self.findings.reach(ACCEPTED);
@@ -224,8 +226,9 @@ impl Run {
     /// Checks that a new command is rejected.
     async fn is_refused(&self, when: &str) -> Result<(), String> {
         let why = self.tries().await?;
-        why.map(drop)
-            .ok_or_else(|| format!("{when}: the group executed a command that a voter does not know"))
+        why.map(drop).ok_or_else(|| {
+            format!("{when}: the group executed a command that a voter does not know")
+        })
     }
 
     /// Instructs the upgraded hosts to submit a new command. Returns the error if the command was

@@ -40,11 +40,18 @@ fn is_found_out(run: &Run, allowed: &[Contents]) -> bool {
     let damaged = run.disk.contents(FILE);
     match read(&run.disk) {
         Ok(found) => {
-            assert!(allowed.contains(&found), "the contents differ from what was written");
+            assert!(
+                allowed.contains(&found),
+                "the contents differ from what was written"
+            );
             false
         }
         Err(StorageError::Damaged { .. } | StorageError::Foreign { .. }) => {
-            assert_eq!(run.disk.contents(FILE), damaged, "the rejected file was modified");
+            assert_eq!(
+                run.disk.contents(FILE),
+                damaged,
+                "the rejected file was modified"
+            );
             true
         }
         Err(error) => panic!("{error}"),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::difference::{Difference, ReadError, Step, ResolveError};
+use super::difference::{Difference, ReadError, ResolveError, Step};
 use super::shape::{Body, Name, Schema, Shape};
 
 /// The maximum number of nested shapes that are compared. Two recursive types whose cycles have

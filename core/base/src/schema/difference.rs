@@ -167,7 +167,10 @@ impl ResolveError {
 
     /// Creates the error for a shape that the schema does not describe.
     pub(super) fn unknown() -> Self {
-        Self::differs("a type that cannot be described", "a type that is decoded by name")
+        Self::differs(
+            "a type that cannot be described",
+            "a type that is decoded by name",
+        )
     }
 
     /// Attributes the mismatch to the value, because another value of the same type could be

@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use super::content::{Content, Parts};
 use super::difference::ResolveError;
 use super::shape::{Name, Primitive, Schema, Shape};
-use super::source::{Source, Integer};
+use super::source::{Integer, Source};
 use crate::text::is_unprintable;
 use crate::wire::DecodeError;
 
@@ -92,7 +92,12 @@ impl<'s> Converter<'_, 's> {
         self.write("]")
     }
 
-    fn object(&mut self, names: &[Name], shapes: &'s [Shape], depth: u32) -> Result<(), ResolveError> {
+    fn object(
+        &mut self,
+        names: &[Name],
+        shapes: &'s [Shape],
+        depth: u32,
+    ) -> Result<(), ResolveError> {
         self.output.push('{');
         for (index, (name, shape)) in names.iter().zip(shapes).enumerate() {
             self.separate(index);

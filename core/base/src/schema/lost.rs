@@ -1,7 +1,7 @@
 //! Detects data loss in a round trip through another schema.
 
 use super::content::{Content, Parts};
-use super::difference::{Difference, Step, ResolveError};
+use super::difference::{Difference, ResolveError, Step};
 use super::shape::{Name, Schema, Shape};
 use super::source::Source;
 

@@ -3,9 +3,9 @@
 use serde::Serialize;
 
 use super::content::{Content, Parts};
-use super::difference::{ReadError, Step, ResolveError};
+use super::difference::{ReadError, ResolveError, Step};
 use super::shape::{Name, Primitive, Schema, Shape};
-use super::source::{Source, Variant, Integer};
+use super::source::{Integer, Source, Variant};
 use crate::wire;
 
 /// The number of name comparisons that cost one step.

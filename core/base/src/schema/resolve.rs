@@ -18,9 +18,9 @@ use serde::de::{
 };
 
 use super::content::{Content, Parts};
-use super::difference::{ReadError, Step, ResolveError};
+use super::difference::{ReadError, ResolveError, Step};
 use super::shape::{Name, Primitive, Schema, Shape};
-use super::source::{STEPS_PER_BYTE, Source, Variant, Integer};
+use super::source::{Integer, STEPS_PER_BYTE, Source, Variant};
 use crate::wire::{DEPTH_MAX, DecodeError};
 
 /// Decodes a `T` from `bytes`, which were encoded with the schema `writer`. All bytes must be
@@ -242,7 +242,10 @@ impl<'de, 's> Source<'de, 's> {
             Primitive::Unit => visitor.visit_unit(),
             // Non-negative integers are visited as unsigned, so that every integer type accepts
             // them.
-            whole => match self.whole_number(whole)?.ok_or_else(ResolveError::unknown)? {
+            whole => match self
+                .whole_number(whole)?
+                .ok_or_else(ResolveError::unknown)?
+            {
                 Integer::NonNegative(number) => match u64::try_from(number) {
                     Ok(number) => visitor.visit_u64(number),
                     Err(_) => visitor.visit_u128(number),
@@ -388,7 +391,10 @@ impl<'de> MapAccess<'de> for &mut ShownEntries<'_, 'de, '_> {
         seed.deserialize(name).map(Some)
     }
 
-    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, ResolveError> {
+    fn next_value_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+    ) -> Result<S::Value, ResolveError> {
         let (shape, step) = match &mut self.entries {
             Entries::Keys { value, left, .. } => {
                 *left = left.saturating_sub(1);
@@ -424,7 +430,10 @@ impl<'de> EnumAccess<'de> for ShownVariant<'_, '_, 'de, '_> {
     type Error = ResolveError;
     type Variant = Self;
 
-    fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self), ResolveError> {
+    fn variant_seed<S: DeserializeSeed<'de>>(
+        self,
+        seed: S,
+    ) -> Result<(S::Value, Self), ResolveError> {
         let name: StrDeserializer<'_, ResolveError> = self.name.into_deserializer();
         Ok((seed.deserialize(name)?, self))
     }
@@ -454,13 +463,18 @@ impl<'de> VariantAccess<'de> for ShownVariant<'_, '_, 'de, '_> {
         }
     }
 
-    fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, ResolveError> {
-        self.read("a newtype variant", |place| {
-            seed.deserialize(place)
-        })
+    fn newtype_variant_seed<S: DeserializeSeed<'de>>(
+        self,
+        seed: S,
+    ) -> Result<S::Value, ResolveError> {
+        self.read("a newtype variant", |place| seed.deserialize(place))
     }
 
-    fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, ResolveError> {
+    fn tuple_variant<V: Visitor<'de>>(
+        self,
+        len: usize,
+        visitor: V,
+    ) -> Result<V::Value, ResolveError> {
         self.read("a tuple variant", |place| {
             place.deserialize_tuple(len, visitor)
         })
@@ -638,7 +652,10 @@ impl<'de> Deserializer<'de> for Place<'_, 'de, '_> {
         visitor.visit_enum(ShownVariant { name, content })
     }
 
-    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ResolveError> {
+    fn deserialize_ignored_any<V: Visitor<'de>>(
+        self,
+        visitor: V,
+    ) -> Result<V::Value, ResolveError> {
         self.pass_over()?;
         visitor.visit_unit()
     }

@@ -100,7 +100,10 @@ impl<'de, 's> Source<'de, 's> {
     }
 
     /// Decodes the next integer. Returns `None` if `primitive` is not an integer type.
-    pub(super) fn whole_number(&mut self, primitive: Primitive) -> Result<Option<Integer>, ResolveError> {
+    pub(super) fn whole_number(
+        &mut self,
+        primitive: Primitive,
+    ) -> Result<Option<Integer>, ResolveError> {
         Ok(Some(match primitive {
             Primitive::U8 => Integer::NonNegative(self.take::<u8>()?.into()),
             Primitive::U16 => Integer::NonNegative(self.take::<u16>()?.into()),

@@ -28,7 +28,10 @@ impl Chunks {
 
     /// Splits off the first `len` bytes without copying. Panics if there are fewer bytes.
     pub(super) fn split_to(&mut self, mut len: usize) -> Self {
-        assert!(len <= self.remaining(), "the length exceeds the remaining bytes");
+        assert!(
+            len <= self.remaining(),
+            "the length exceeds the remaining bytes"
+        );
         let mut front = Self::default();
         while len > 0 {
             let part = self.copy_to_bytes(len.min(self.first.len()));
@@ -54,7 +57,10 @@ impl Chunks {
 
     /// Discards the first chunk and `len` further bytes.
     fn advance_beyond_first(&mut self, mut len: usize) {
-        assert!(len <= self.later_len, "the length exceeds the remaining bytes");
+        assert!(
+            len <= self.later_len,
+            "the length exceeds the remaining bytes"
+        );
         self.first = Bytes::new();
         while let Some(mut next) = self.later.pop_front() {
             self.later_len -= next.len();
@@ -74,7 +80,10 @@ impl Chunks {
             self.advance_beyond_first(0);
             return first;
         }
-        assert!(len <= self.remaining(), "the length exceeds the remaining bytes");
+        assert!(
+            len <= self.remaining(),
+            "the length exceeds the remaining bytes"
+        );
         let mut gathered = BytesMut::with_capacity(len);
         gathered.put(self.take(len));
         gathered.freeze()

@@ -107,15 +107,19 @@ pub fn parse_addresses(text: &str) -> Result<(Vec<SocketAddr>, Vec<HostAddr>), P
 #[non_exhaustive]
 pub enum ParsePeerAddrError {
     /// The string contains no `@`.
-    #[error("expected a peer address of the form ID@IP:PORT or ID@HOST:PORT, but the string has no \
-         '@'")]
+    #[error(
+        "expected a peer address of the form ID@IP:PORT or ID@HOST:PORT, but the string has no \
+         '@'"
+    )]
     NoAddress,
     /// The part before the `@` is not a valid peer id.
     #[error("expected a peer address of the form ID@IP:PORT or ID@HOST:PORT: {0}")]
     Id(#[from] ParseIdError),
     /// One of the addresses is invalid.
-    #[error("expected a peer address of the form ID@IP:PORT or ID@HOST:PORT, with addresses \
-         separated by commas: {0}")]
+    #[error(
+        "expected a peer address of the form ID@IP:PORT or ID@HOST:PORT, with addresses \
+         separated by commas: {0}"
+    )]
     Address(#[from] ParseHostAddrError),
     /// The string has more than 16 addresses.
     #[error("{0} addresses exceed the maximum of {ADDRESSES_MAX} per peer")]

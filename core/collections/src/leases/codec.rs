@@ -29,7 +29,11 @@ impl Encode for Request {
 impl Decode for Request {
     type Types = LeaseTypes;
 
-    fn decode(from: &mut Decoder<'_>, (key, value): LeaseTypes, _: u32) -> Result<Self, Unreadable> {
+    fn decode(
+        from: &mut Decoder<'_>,
+        (key, value): LeaseTypes,
+        _: u32,
+    ) -> Result<Self, Unreadable> {
         let (id, may_wait) = from.next()?;
         Ok(Self {
             id,
@@ -89,7 +93,11 @@ impl Encode for Item {
 impl Decode for Item {
     type Types = LeaseTypes;
 
-    fn decode(from: &mut Decoder<'_>, (key, value): LeaseTypes, _: u32) -> Result<Self, Unreadable> {
+    fn decode(
+        from: &mut Decoder<'_>,
+        (key, value): LeaseTypes,
+        _: u32,
+    ) -> Result<Self, Unreadable> {
         match from.next()? {
             0_u32 => Ok(Self::LastToken(from.next()?)),
             1 => Ok(Self::Session(from.next()?)),

@@ -156,7 +156,10 @@ fn a_slow_reply_does_not_extend_a_lease(mut it: Cluster) {
     it.advance(TTL);
     it.clients[0].completed(it.now, Some(reply));
     assert_eq!(it.events(0), []);
-    assert!(token(&it.run(0)).is_some(), "a renewal with a fast reply grants the lease");
+    assert!(
+        token(&it.run(0)).is_some(),
+        "a renewal with a fast reply grants the lease"
+    );
 }
 
 fn a_suspend_ends_a_lease(mut it: Cluster) {

@@ -729,24 +729,48 @@ impl Link {
             let deadline = match bond.phase {
                 Phase::Bonded { .. } => {
                     bonded += 1;
-                    assert_eq!(bond.own, OwnProof::Stands, "a bond is established without the local proof");
-                    assert!(shared.groups.contains_key(group), "a bond is established in a group that this node is not in");
+                    assert_eq!(
+                        bond.own,
+                        OwnProof::Stands,
+                        "a bond is established without the local proof"
+                    );
+                    assert!(
+                        shared.groups.contains_key(group),
+                        "a bond is established in a group that this node is not in"
+                    );
                     continue;
                 }
                 Phase::Offered { until } => {
-                    assert_eq!(bond.own, OwnProof::Stands, "an offer is pending without the local proof");
-                    assert!(shared.groups.contains_key(group), "an offer is pending in a group that this node is not in");
+                    assert_eq!(
+                        bond.own,
+                        OwnProof::Stands,
+                        "an offer is pending without the local proof"
+                    );
+                    assert!(
+                        shared.groups.contains_key(group),
+                        "an offer is pending in a group that this node is not in"
+                    );
                     until
                 }
                 Phase::Apart { retry_at, .. } => retry_at,
                 Phase::Left => {
-                    assert_ne!(bond.own, OwnProof::Stands, "the offer was not withdrawn after leaving");
+                    assert_ne!(
+                        bond.own,
+                        OwnProof::Stands,
+                        "the offer was not withdrawn after leaving"
+                    );
                     continue;
                 }
             };
-            assert!(self.bonds_due_at <= deadline, "a bond's deadline is not scheduled");
+            assert!(
+                self.bonds_due_at <= deadline,
+                "a bond's deadline is not scheduled"
+            );
         }
-        assert_eq!(self.bonded, bonded, "the count of established bonds is wrong");
+        assert_eq!(
+            self.bonded, bonded,
+            "the count of established bonds is wrong"
+        );
         for group in interest.wanted() {
             assert!(
                 self.state(*group).is_some(),

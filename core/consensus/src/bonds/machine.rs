@@ -501,7 +501,11 @@ impl Machine for Bonds {
         assert_eq!(self.peers.values().filter(up).count(), self.links.len());
         for (id, peer) in &self.links {
             let link = self.peers.get(peer).and_then(|peer| peer.link.as_ref());
-            assert_eq!(link.map(|link| link.id), Some(*id), "a link does not belong to its peer");
+            assert_eq!(
+                link.map(|link| link.id),
+                Some(*id),
+                "a link does not belong to its peer"
+            );
         }
         let due = |peer: &&Peer| peer.deadline < Instant::FAR_FUTURE;
         assert_eq!(

@@ -188,7 +188,10 @@ impl Outbox {
     pub(super) fn check_invariants(&self) {
         let mut weight = 0;
         for send_queue in self.send_queues.values() {
-            assert!(!send_queue.said.is_empty(), "an empty send queue was not removed");
+            assert!(
+                !send_queue.said.is_empty(),
+                "an empty send queue was not removed"
+            );
             let of_send_queue: usize = send_queue.said.iter().map(Said::weight).sum();
             assert_eq!(
                 send_queue.weight, of_send_queue,
@@ -196,8 +199,14 @@ impl Outbox {
             );
             weight += of_send_queue;
         }
-        assert_eq!(self.weight, weight, "the total size of the send queues is wrong");
-        assert!(weight <= WEIGHT_MAX, "the send queues exceed their size limit");
+        assert_eq!(
+            self.weight, weight,
+            "the total size of the send queues is wrong"
+        );
+        assert!(
+            weight <= WEIGHT_MAX,
+            "the send queues exceed their size limit"
+        );
     }
 }
 
@@ -275,7 +284,11 @@ mod tests {
             "the message of the quiet group was dropped"
         );
         let of_loud: Vec<_> = kept.iter().filter(|(group, _)| *group == 2).collect();
-        assert_eq!(of_loud.first(), Some(&&(2, 10)), "the oldest messages are dropped first");
+        assert_eq!(
+            of_loud.first(),
+            Some(&&(2, 10)),
+            "the oldest messages are dropped first"
+        );
         assert_eq!(of_loud.last(), Some(&&(2, 39)));
     }
 

@@ -397,13 +397,20 @@ impl Peer {
     }
 
     pub(super) fn check_invariants(&self, shared: &Shared) {
-        assert_eq!(self.deadline, self.due_at(), "the registered deadline is stale");
+        assert_eq!(
+            self.deadline,
+            self.due_at(),
+            "the registered deadline is stale"
+        );
         assert!(!self.is_forgotten(), "an unused peer was not removed");
         let all = self.interest.named.union(&self.interest.sought).copied();
         let wanted: BTreeSet<_> = all
             .filter(|group| self.interest.is_wanted(group, shared))
             .collect();
-        assert_eq!(self.interest.wanted, wanted, "the set of wanted bonds is stale");
+        assert_eq!(
+            self.interest.wanted, wanted,
+            "the set of wanted bonds is stale"
+        );
         match &self.link {
             Some(link) => {
                 link.check_invariants(&self.interest, shared);

@@ -162,7 +162,10 @@ mod tests {
             !verify(Side::Acceptor, group, &crossed),
             "used on the link of a simultaneous dial"
         );
-        assert!(!verify(Side::Dialer, group, &crossed), "reflected on the link of a simultaneous dial");
+        assert!(
+            !verify(Side::Dialer, group, &crossed),
+            "reflected on the link of a simultaneous dial"
+        );
         assert!(
             !verify(Side::Dialer, GroupId::from("other"), &ENDS),
             "another group"
@@ -175,7 +178,10 @@ mod tests {
             acceptor: third,
             ..ENDS
         };
-        assert!(!verify(Side::Dialer, group, &passed_on), "forwarded to a third node");
+        assert!(
+            !verify(Side::Dialer, group, &passed_on),
+            "forwarded to a third node"
+        );
         let posed = Ends {
             dialer: third,
             ..ENDS

@@ -232,8 +232,10 @@ pub enum StorageError {
         how: String,
     },
     /// Stored data belongs to another node or application. The store has not modified it.
-    #[error("{what} belongs to another owner and was not modified: {how}; use a different data \
-         directory")]
+    #[error(
+        "{what} belongs to another owner and was not modified: {how}; use a different data \
+         directory"
+    )]
     Foreign {
         /// The file, or the affected part of it.
         what: String,
@@ -252,7 +254,9 @@ pub enum StorageError {
         beside: String,
     },
     /// Another process has the data directory open.
-    #[error("{what} is in use by another process; stop that process or use a different data directory")]
+    #[error(
+        "{what} is in use by another process; stop that process or use a different data directory"
+    )]
     InUse {
         /// The directory.
         what: String,

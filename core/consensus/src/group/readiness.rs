@@ -102,7 +102,11 @@ mod tests {
         assert!(readiness.update(NOW, Some(second), &mut reads, TIMEOUT));
 
         reads.answered(0, Index(1));
-        assert_eq!(reads.poll_ready(Index(5)), None, "the first read was cancelled");
+        assert_eq!(
+            reads.poll_ready(Index(5)),
+            None,
+            "the first read was cancelled"
+        );
         reads.answered(1, Index(5));
         assert_eq!(reads.poll_ready(Index(5)), Some(Asker::Readiness));
         assert!(!readiness.is_confirmed(second));

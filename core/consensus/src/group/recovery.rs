@@ -74,11 +74,7 @@ impl Group {
         if self.recovering.attempt.is_some() || self.recovering.decided.is_some() {
             return;
         }
-        if self
-            .recovering
-            .order
-            .is_some_and(|it| it.until <= now)
-        {
+        if self.recovering.order.is_some_and(|it| it.until <= now) {
             self.recovering.order = None;
         }
         if self.is_patience_over(now) {

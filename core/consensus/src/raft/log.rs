@@ -232,7 +232,11 @@ impl Log {
         if fully {
             let mut before = self.base;
             for entry in &self.entries {
-                assert_eq!(entry.index, before.index.next(), "the log is not contiguous");
+                assert_eq!(
+                    entry.index,
+                    before.index.next(),
+                    "the log is not contiguous"
+                );
                 assert!(entry.term >= before.term, "terms decrease in the log");
                 before = entry.position();
             }
@@ -310,7 +314,11 @@ mod tests {
         assert_eq!(log.configuration().voters.len(), 3);
         assert_eq!(log.configured_at(), Index(2));
         log.compact_through(Index(2));
-        assert_eq!(log.configuration().voters.len(), 3, "the configuration survives compaction");
+        assert_eq!(
+            log.configuration().voters.len(),
+            3,
+            "the configuration survives compaction"
+        );
     }
 
     #[test]

@@ -640,8 +640,15 @@ impl Raft {
             self.term
         );
         if let State::Leader(leading) = &self.state {
-            assert_eq!(leading.term, self.term, "the leader state belongs to the current term");
-            assert_eq!(self.leader, Some(self.me), "a leader records itself as the leader");
+            assert_eq!(
+                leading.term, self.term,
+                "the leader state belongs to the current term"
+            );
+            assert_eq!(
+                self.leader,
+                Some(self.me),
+                "a leader records itself as the leader"
+            );
         }
     }
 }

@@ -90,6 +90,9 @@ pub(super) fn member(entries: &[Entry]) -> (Context, Raft) {
     let who = (me.peer, LeadershipPreference::Normal);
     let mut raft = Raft::start(&mut ctx, Instant::ZERO, Config::default(), who, None);
     raft.create(&mut ctx, Instant::ZERO, genesis);
-    assert!(raft.put(&mut ctx, entries.to_vec()), "the entries follow the genesis entry");
+    assert!(
+        raft.put(&mut ctx, entries.to_vec()),
+        "the entries follow the genesis entry"
+    );
     (ctx, raft)
 }

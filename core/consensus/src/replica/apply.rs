@@ -755,7 +755,8 @@ fn parse(snapshot: &Snapshot) -> Result<Parsed<'_>, RestoreError> {
             "chunk {at} does not match its digest in the manifest"
         )));
     }
-    let unreadable = |cause: &dyn std::fmt::Display| RestoreError(format!("invalid session data: {cause}"));
+    let unreadable =
+        |cause: &dyn std::fmt::Display| RestoreError(format!("invalid session data: {cause}"));
     let first = chunks.first().ok_or_else(|| unreadable(&"missing"))?;
     let (header, rest): (Header, _) =
         postcard::take_from_bytes(first).map_err(|error| unreadable(&error))?;
@@ -1207,10 +1208,7 @@ mod tests {
                 "modified chunk",
                 changed(&|it| it.chunks[parts - 1] = Bytes::new(), false),
             ),
-            (
-                "missing chunk",
-                changed(&|it| it.chunks.truncate(1), false),
-            ),
+            ("missing chunk", changed(&|it| it.chunks.truncate(1), false)),
             (
                 "missing digest",
                 changed(&|it| it.manifest.chunks.truncate(1), false),

@@ -879,7 +879,11 @@ mod tests {
         assert_eq!(numbers(&turn(&mut client, 2_000)), [(1, 1), (2, 2)]);
         assert_eq!(client.poll_timeout(), Some(at(4_000)));
         applied(&mut client, 3_000, 1..=1);
-        assert_eq!(client.poll_timeout(), Some(at(5_000)), "progress restarts the timeout");
+        assert_eq!(
+            client.poll_timeout(),
+            Some(at(5_000)),
+            "progress restarts the timeout"
+        );
         assert_eq!(numbers(&turn(&mut client, 5_000)), [(2, 2)]);
         applied(&mut client, 5_001, 2..=2);
         assert_eq!(client.poll_timeout(), None);

@@ -218,7 +218,11 @@ impl Agreed {
         });
         match &entry.payload {
             Payload::Genesis(genesis) => {
-                assert_eq!(entry.index, Index(1), "the genesis entry must be at index 1");
+                assert_eq!(
+                    entry.index,
+                    Index(1),
+                    "the genesis entry must be at index 1"
+                );
                 assert_eq!(genesis.generation(), self.generation);
                 let configuration = Configuration {
                     voters: [genesis.creator].into(),
@@ -295,10 +299,7 @@ impl Agreed {
     /// Checks that all members have the same state digest after applying `index`.
     pub(super) fn applied(&mut self, member: Member, index: Index, digest: u64) {
         let first = *self.states.entry(index).or_insert(digest);
-        assert!(
-            first == digest,
-            "state diverged at {index} on {member}"
-        );
+        assert!(first == digest, "state diverged at {index} on {member}");
     }
 
     /// Checks that all members apply a command at the same index and with the same output.

@@ -104,7 +104,10 @@ impl Merging {
             self.commands
         );
         let first = *self.seals.entry(seal.at.index).or_insert(seal);
-        assert!(first == seal, "members apply different seals: {first:?} and {seal:?}");
+        assert!(
+            first == seal,
+            "members apply different seals: {first:?} and {seal:?}"
+        );
     }
 }
 

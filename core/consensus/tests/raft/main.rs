@@ -282,6 +282,9 @@ fn every_script_is_in_the_book() {
     );
     let page = std::fs::read_to_string(page).expect("the page exists");
     for name in SCRIPTS {
-        assert!(page.contains(&format!("`{name}`")), "{name} is missing from the page");
+        assert!(
+            page.contains(&format!("`{name}`")),
+            "{name} is missing from the page"
+        );
     }
 }

@@ -26,7 +26,10 @@ const CAUGHT: &[(Mutant, &str)] = &[
         Mutant::NoBlankOnElection,
         "election/a_crashed_leader_is_replaced",
     ),
-    (Mutant::VoteForShorterLog, "election/a_candidate_with_a_stale_log_is_refused"),
+    (
+        Mutant::VoteForShorterLog,
+        "election/a_candidate_with_a_stale_log_is_refused",
+    ),
     (
         Mutant::ForgetVoteAtRestart,
         "election/votes_survive_a_restart",
@@ -189,7 +192,10 @@ const CAUGHT: &[(Mutant, &str)] = &[
         Mutant::RecoveryWithoutProof,
         "recovery/without_proof_the_group_waits",
     ),
-    (Mutant::PromiseBroken, "recovery/a_promise_fences_the_old_generation"),
+    (
+        Mutant::PromiseBroken,
+        "recovery/a_promise_fences_the_old_generation",
+    ),
     (
         Mutant::WordOfOthers,
         "recovery/a_promise_unknown_to_the_creator",

@@ -108,7 +108,10 @@ pub(crate) fn run(name: &str, config: Config) -> Run {
                         panic!("{place}: {error}, after\n{}", cluster.take_trace())
                     }
                     Err(broken) => {
-                        println!("{place}: invariant violated after\n{}", cluster.take_trace());
+                        println!(
+                            "{place}: invariant violated after\n{}",
+                            cluster.take_trace()
+                        );
                         resume_unwind(broken);
                     }
                 }

@@ -247,7 +247,11 @@ impl Names {
                 format!("last {last} commit {commit}{lacks} names {named}")
             },
         );
-        let goes_on = if remains.goes_on { ", has a leader" } else { "" };
+        let goes_on = if remains.goes_on {
+            ", has a leader"
+        } else {
+            ""
+        };
         let gone_over = if remains.has_gone_over {
             ", has switched"
         } else {

@@ -20,7 +20,9 @@ pub(crate) fn value(words: &[&str], key: &str) -> Result<Option<usize>, String> 
     let values = words.iter().filter_map(|word| word.split_once('='));
     let mut values = values.filter(|(of, _)| *of == key);
     let value = values.next().map(|(_, value)| value.parse());
-    value.transpose().map_err(|_| format!("{key} is not a number"))
+    value
+        .transpose()
+        .map_err(|_| format!("{key} is not a number"))
 }
 
 /// Parses a duration, such as `250ms` or `3s`.
@@ -28,6 +30,8 @@ pub(crate) fn time(word: &str) -> Result<Duration, String> {
     let millis = word.strip_suffix("ms").map(|it| (it, 1));
     let time = millis.or_else(|| word.strip_suffix('s').map(|it| (it, 1_000)));
     let (count, unit) = time.ok_or_else(|| format!("{word} is not a duration"))?;
-    let count: u64 = count.parse().map_err(|_| format!("{word} is not a duration"))?;
+    let count: u64 = count
+        .parse()
+        .map_err(|_| format!("{word} is not a duration"))?;
     Ok(Duration::from_millis(count * unit))
 }

@@ -337,7 +337,10 @@ impl Broadcast {
     }
 
     pub(in super::super) fn check_invariants(&self) {
-        assert!(!self.flush, "queued messages were not flushed at the end of a step");
+        assert!(
+            !self.flush,
+            "queued messages were not flushed at the end of a step"
+        );
         assert!(
             self.missing.len() <= MISSING_MAX,
             "too many missing entries"

@@ -667,11 +667,7 @@ impl Views {
             .values()
             .filter(|link| link.state == State::Active)
             .count();
-        assert_eq!(
-            active,
-            self.active.len(),
-            "an active link has no neighbour"
-        );
+        assert_eq!(active, self.active.len(), "an active link has no neighbour");
         assert!(
             !self.links.contains_key(&self.local.id),
             "the node has a link to itself"

@@ -24,7 +24,11 @@ pub struct RelayedPath {
 impl fmt::Debug for RelayedPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Omit the secret.
-        write!(f, "RelayedPath(relay {}, candidates {:?})", self.relay, self.candidates)
+        write!(
+            f,
+            "RelayedPath(relay {}, candidates {:?})",
+            self.relay, self.candidates
+        )
     }
 }
 

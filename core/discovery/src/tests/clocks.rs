@@ -74,7 +74,10 @@ fn catalogs_converge_before_and_after_clocks_are_corrected() {
                 }
                 converges(&mut net, &case);
                 net.run(MINUTE);
-                assert!(net.has_converged(), "{case}: before the clocks are corrected");
+                assert!(
+                    net.has_converged(),
+                    "{case}: before the clocks are corrected"
+                );
                 for index in wrong.clone() {
                     net.input(net.ids[index], Input::Wall(net.wall()));
                 }
@@ -148,7 +151,10 @@ fn replayed_entry_does_not_resurrect_a_departed_node() {
     converges(&mut net, "all");
     let replayed = net.machine(3).local().clone();
     net.request(3, 0, Command::Leave);
-    converges(&mut net, "the departure must converge although the node's clock is ahead");
+    converges(
+        &mut net,
+        "the departure must converge although the node's clock is ahead",
+    );
     // Replay the old entry repeatedly with an age of zero.
     let end = net.now + PURGE_AFTER * 2 - announce_interval();
     let mut request = 0;

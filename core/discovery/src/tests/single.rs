@@ -279,7 +279,11 @@ fn missing_announced_entry_is_grafted() {
             _ => None,
         })
         .collect();
-    assert_eq!(asked, [peer(1).id, peer(2).id], "the holders are tried in order");
+    assert_eq!(
+        asked,
+        [peer(1).id, peer(2).id],
+        "the holders are tried in order"
+    );
     // Once the entry has arrived, further announcements of it cause no graft.
     single.gossip(0, missing);
     single.message(peer(1).id, Message::IHave { entries: vec![id] });

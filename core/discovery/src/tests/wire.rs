@@ -146,10 +146,7 @@ fn ten_differences_among_a_thousand_cost_less_than_40_kb() {
         assert_eq!(pair.contents(0).len(), 1_000, "{what}");
         let overhead = pair.bytes - 10 * size;
         assert!(pair.bytes < 40_000, "{what}: {} bytes", pair.bytes);
-        assert!(
-            overhead < 16_000,
-            "{what}: {overhead} bytes of overhead"
-        );
+        assert!(overhead < 16_000, "{what}: {overhead} bytes of overhead");
     }
 }
 

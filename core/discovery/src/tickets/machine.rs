@@ -639,12 +639,19 @@ impl smalti_base::Machine for Machine {
                 );
                 if let Expiration::At(at) = standing.expires {
                     let expiration = (at, *id, *peer);
-                    assert!(self.expirations.contains(&expiration), "an admission is missing from the expiry index");
+                    assert!(
+                        self.expirations.contains(&expiration),
+                        "an admission is missing from the expiry index"
+                    );
                 }
             }
         }
         let strangers = self.holders.values().filter(|it| it.marks.is_none());
-        assert_eq!(strangers.count(), self.strangers.len(), "the index of absent peers is stale");
+        assert_eq!(
+            strangers.count(),
+            self.strangers.len(),
+            "the index of absent peers is stale"
+        );
         let known = self.gates.values().flat_map(|gate| gate.peers.values());
         let expiring = known.filter(|it| it.expires != Expiration::Never).count();
         assert_eq!(expiring, self.expirations.len(), "a stale expiration");

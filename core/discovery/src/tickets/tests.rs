@@ -187,7 +187,11 @@ fn timely_renewal_preserves_admission_and_late_renewal_restores_it() {
     case.input(shows(300));
     assert_eq!(case.decided(), [Decision::Admitted]);
     case.input(says(Some(Marks::default())));
-    assert_eq!(case.decided(), [Decision::Refused], "the peer has removed its tickets");
+    assert_eq!(
+        case.decided(),
+        [Decision::Refused],
+        "the peer has removed its tickets"
+    );
     assert_eq!(
         case.asked(),
         1,
@@ -278,10 +282,7 @@ fn unresponsive_holder_is_retried_with_backoff_and_stays_undecided() {
         (0..asked).for_each(|_| case.input(silence()));
         case.pass_to(second);
     }
-    assert!(
-        (20..60).contains(&times),
-        "{times} requests in ten minutes"
-    );
+    assert!((20..60).contains(&times), "{times} requests in ten minutes");
     assert_eq!(case.decided(), []);
     // A peer that changes its tickets constantly receives one request per second.
     let mut case = Case::new();
@@ -346,7 +347,11 @@ fn absent_peer_is_evicted_after_its_ttl() {
     assert_eq!(case.decided(), [Decision::Admitted]);
     case.input(says(None));
     case.pass_to(599);
-    assert_eq!(case.decided(), [], "the peer may still be connected although it is not in the catalog");
+    assert_eq!(
+        case.decided(),
+        [],
+        "the peer may still be connected although it is not in the catalog"
+    );
     case.pass_to(601);
     assert_eq!(case.decided(), [Decision::Undecided]);
     case.input(wants(marks(9_999)));

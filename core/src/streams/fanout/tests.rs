@@ -100,7 +100,10 @@ fn unreferenced_blocks_are_reused() {
         others.push(Vec::<u8>::with_capacity(BLOCK_LEN));
     }
     assert!(places.len() < 400, "{} places", places.len());
-    assert!(held.ends_with(&[1; 10_000]), "a referenced block was overwritten");
+    assert!(
+        held.ends_with(&[1; 10_000]),
+        "a referenced block was overwritten"
+    );
 }
 
 #[test]

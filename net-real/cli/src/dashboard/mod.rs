@@ -81,7 +81,12 @@ fn answer(target: Target<'_>, allowed_hosts: &[String], state: &Mutex<String>) -
             let state = state.lock().ignore_poison();
             ("application/json", state.clone())
         }
-        _ => return Answer::plain(StatusCode::NOT_FOUND, "not found; the endpoints are / and /state"),
+        _ => {
+            return Answer::plain(
+                StatusCode::NOT_FOUND,
+                "not found; the endpoints are / and /state",
+            );
+        }
     };
     Answer {
         status: StatusCode::OK,

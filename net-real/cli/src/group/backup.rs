@@ -97,7 +97,10 @@ pub(super) async fn put_back(observer: &mut Observer, wishes: Wishes<'_>) -> Res
         yes,
     } = wishes;
     let unreadable = |why: &dyn std::fmt::Display| {
-        Failure::Impossible(format!("failed to read the backup {}: {why}", file.display()))
+        Failure::Impossible(format!(
+            "failed to read the backup {}: {why}",
+            file.display()
+        ))
     };
     let bytes = std::fs::read(file).map_err(|error| unreadable(&error))?;
     let backup = Backup::from_bytes(&bytes).map_err(|error| unreadable(&error))?;

@@ -170,7 +170,8 @@ fn say(line: &str) -> Result<(), Failure> {
 async fn confirm() -> Result<bool, Failure> {
     if !std::io::stdin().is_terminal() {
         return Err(Failure::Impossible(
-            "cannot ask for confirmation because standard input is not a terminal; pass --yes".to_owned(),
+            "cannot ask for confirmation because standard input is not a terminal; pass --yes"
+                .to_owned(),
         ));
     }
     print("Continue? [y/N] ")?;

@@ -141,7 +141,9 @@ impl Plan {
                 let stopped = group.members.iter().filter(|it| it.role == "stopped");
                 let told: Vec<PeerId> = stopped.map(|it| it.peer).collect();
                 if told.is_empty() {
-                    return Err(format!("group {name} has not stopped on any reachable peer"));
+                    return Err(format!(
+                        "group {name} has not stopped on any reachable peer"
+                    ));
                 }
                 let effect = format!(
                     "{} will skip entry {entry} of group {name} after a restart. The commands in the entry are rejected.\n\
@@ -410,11 +412,7 @@ mod tests {
             (true, Action::Recover, "group prices has its quorum"),
             (false, Action::Transfer, "group prices has no leader"),
             (false, remove("03"), "group prices has no leader"),
-            (
-                true,
-                remove("04"),
-                "no voter of group prices matches '04'",
-            ),
+            (true, remove("04"), "no voter of group prices matches '04'"),
             (true, remove(""), "no voter of group prices matches ''"),
             (
                 true,

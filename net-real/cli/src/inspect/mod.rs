@@ -26,7 +26,9 @@ pub(crate) async fn run(arguments: InspectArguments) -> Result<bool, Failure> {
     });
     let report = looked.await?;
     if !report.settled {
-        tracing::warn!("membership was still changing at the timeout; the report may be incomplete");
+        tracing::warn!(
+            "membership was still changing at the timeout; the report may be incomplete"
+        );
     }
     let text = if arguments.json {
         report.to_json()

@@ -286,8 +286,8 @@ impl Report {
     }
 
     pub(crate) fn to_json(&self) -> String {
-        let mut text = serde_json::to_string_pretty(self)
-            .expect("ids and numbers always serialize as JSON");
+        let mut text =
+            serde_json::to_string_pretty(self).expect("ids and numbers always serialize as JSON");
         text.push('\n');
         text
     }

@@ -304,7 +304,10 @@ async fn operator_transfers_leadership_of_a_group() {
     })
     .await;
     let (code, said) = operate(&["skip", &group, "1@1", "--yes"]).await;
-    assert!(said.contains("has not stopped on any reachable peer"), "{said}");
+    assert!(
+        said.contains("has not stopped on any reachable peer"),
+        "{said}"
+    );
     assert_eq!(code, Some(1));
     for node in nodes {
         node.shutdown().await;
@@ -669,7 +672,9 @@ fn tokens_are_issued_and_shown() {
     let (_, token) = said(&issue);
     let (code, shown) = said(&["show", token.trim(), "--key", &public]);
     assert_eq!(code, Some(0), "{shown}");
-    assert!(shown.contains("shop") && shown.contains(&node) && shown.contains("signature is valid"));
+    assert!(
+        shown.contains("shop") && shown.contains(&node) && shown.contains("signature is valid")
+    );
     let other = file("other");
     let (_, key) = said(&["key"]);
     std::fs::write(&other, &key).unwrap();

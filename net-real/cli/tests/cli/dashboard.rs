@@ -8,15 +8,21 @@ use crate::command::{LISTEN, Node, smalti};
 fn request(address: &str, host: &str, path: &str) -> String {
     let mut stream = TcpStream::connect(address).expect("the dashboard is listening");
     let request = format!("GET {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).expect("the request is sent");
+    stream
+        .write_all(request.as_bytes())
+        .expect("the request is sent");
     let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("the dashboard responds");
+    stream
+        .read_to_string(&mut answer)
+        .expect("the dashboard responds");
     answer
 }
 
 fn get(address: &str, path: &str) -> String {
     let answer = request(address, address, path);
-    let (head, text) = answer.split_once("\r\n\r\n").expect("the response has headers");
+    let (head, text) = answer
+        .split_once("\r\n\r\n")
+        .expect("the response has headers");
     assert!(head.starts_with("HTTP/1.1 200 "), "{head}");
     text.to_owned()
 }

@@ -85,7 +85,8 @@ impl Variant {
     /// Describes the first requirement that `measured` does not meet, if any.
     fn difference(&self, measured: &Measurements) -> Option<String> {
         if !self.unknown.is_empty() {
-            let why = "this node's own measurements are required, but it does not run in a trust domain";
+            let why =
+                "this node's own measurements are required, but it does not run in a trust domain";
             return Some(why.to_owned());
         }
         let mut required = self.required.iter();
@@ -338,7 +339,8 @@ impl Tdx {
         let policy = self.tcb.policy(now);
         let verified =
             verifier.verify_with_policy(&evidence.quote, collateral, now, &policy as &dyn Policy);
-        verified.map_err(|error| InvalidTicket::new(format!("quote verification failed: {error:#}")))
+        verified
+            .map_err(|error| InvalidTicket::new(format!("quote verification failed: {error:#}")))
     }
 }
 
@@ -362,7 +364,9 @@ impl TicketValidator for Tdx {
         let report = claims.report.as_td10();
         let report = report.ok_or(InvalidTicket::new("the quote is not a TDX quote"))?;
         if report.report_data != report_data(holder.id(), holder.network_id(), made_at) {
-            return Err(InvalidTicket::new("the quote was generated for another node"));
+            return Err(InvalidTicket::new(
+                "the quote was generated for another node",
+            ));
         }
         let measured = Measurements::of(report);
         if let Some(why) = self.difference(&measured) {

@@ -20,7 +20,7 @@ use crate::disk::{Mount, Operation, Place};
 const OPENING: &str = "opening the store";
 const READING: &str = "reading the store";
 const WRITING: &str = "writing to the store";
-const SYNCING: &str = "making writes durable";
+const SYNCING: &str = "syncing writes";
 
 /// The state of a store that persists across the boots of its host.
 pub(super) type Shared = Arc<Mutex<Kept>>;

@@ -99,7 +99,10 @@ fn crashes_while_it_writes(seed: u64, unexpected: Arc<Mutex<BTreeSet<u64>>>) -> 
                 async move {
                     let mut store = Store::open(&runtime).await?;
                     let (found, before) = (store.last().await, told.load(Ordering::Relaxed));
-                    assert!(found >= before, "recovered {found}, but {before} was acknowledged as durable");
+                    assert!(
+                        found >= before,
+                        "recovered {found}, but {before} was acknowledged as durable"
+                    );
                     let life = lives.fetch_add(1, Ordering::Relaxed);
                     if life > 0 {
                         unexpected.lock().unwrap().insert(found - before);

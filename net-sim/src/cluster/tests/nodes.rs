@@ -59,7 +59,10 @@ fn nodes_rediscover_each_other_after_faults_end() {
 }
 
 #[test]
-#[expect(clippy::disallowed_types, reason = "applications may read tokio's clock")]
+#[expect(
+    clippy::disallowed_types,
+    reason = "applications may read tokio's clock"
+)]
 fn busy_loop_names_its_host() {
     let simulation = Simulation::new(9)
         .service("idle", |_| std::future::pending())

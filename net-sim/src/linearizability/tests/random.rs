@@ -130,7 +130,10 @@ fn agree<M: Model>(model: &M, checker: &Checker<M>, history: &HistoryOf<M>) -> b
     let expected = has_order(&returned);
     assert_eq!(verdict.is_linearizable(), expected, "{verdict}");
     let CheckResult::NotLinearizable(example) = verdict else {
-        assert!(expected, "a history this small should not exceed the budget");
+        assert!(
+            expected,
+            "a history this small should not exceed the budget"
+        );
         return true;
     };
     assert!(example.is_smallest);

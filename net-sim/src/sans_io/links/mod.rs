@@ -117,7 +117,8 @@ impl<P> Links<P> {
                 }
             }
             None => {
-                let slot = u32::try_from(self.slots.len()).expect("there are fewer than 2^32 links");
+                let slot =
+                    u32::try_from(self.slots.len()).expect("there are fewer than 2^32 links");
                 self.slots.push(Slot {
                     unique: 0,
                     link: Some(link),
@@ -247,7 +248,11 @@ impl<P> Links<P> {
                 }
                 self.end_closed(link, end, reason, State::Left)
             }
-            LinkEvent::Silence { link, end, silence: epoch } => {
+            LinkEvent::Silence {
+                link,
+                end,
+                silence: epoch,
+            } => {
                 let here = &self.link_mut(link)?.ends[end as usize];
                 if !here.silent || here.silence != epoch || here.state.is_closed() {
                     return None;

@@ -177,7 +177,9 @@ impl Walk {
             };
             if !lost.is_empty() {
                 let values = Values(lost);
-                wrong.push(format!("client {client} is missing acknowledged writes: {values}"));
+                wrong.push(format!(
+                    "client {client} is missing acknowledged writes: {values}"
+                ));
             }
             findings.lost.extend(lost);
         }
@@ -193,11 +195,16 @@ impl Walk {
         say("read although the write was rejected", &undead);
         say("written twice", &self.repeated);
         self.stale.retain(|value| !findings.lost.contains(value));
-        say("missed by a strong read although previously visible", &self.stale);
+        say(
+            "missed by a strong read although previously visible",
+            &self.stale,
+        );
         for (client, open) in &self.open {
             if !open.is_empty() {
                 let values = Values(open);
-                wrong.push(format!("client {client} has writes without an outcome: {values}"));
+                wrong.push(format!(
+                    "client {client} has writes without an outcome: {values}"
+                ));
             }
         }
         for client in self.running.keys() {

@@ -169,7 +169,8 @@ impl<'a> Cluster<'a> {
         let sender = self.sender.clone();
         let process = Process::start(&mut command, move |line| {
             let event = serde_json::from_str(line);
-            let event = event.unwrap_or_else(|_| Event::Failed(format!("unexpected output '{line}'")));
+            let event =
+                event.unwrap_or_else(|_| Event::Failed(format!("unexpected output '{line}'")));
             sender.send((client, event)).is_ok()
         })?;
         let node = Node {
@@ -257,7 +258,9 @@ impl<'a> Cluster<'a> {
         let may_stop = |it: &Self| it.nodes.get(&number).is_some_and(|node| node.may_stop);
         if !self.wait_until(BOUND, may_stop)? {
             let limit = BOUND.as_secs();
-            self.fail(format!("node {number} did not become safe to stop within {limit} s"));
+            self.fail(format!(
+                "node {number} did not become safe to stop within {limit} s"
+            ));
         }
         Ok(())
     }
@@ -420,7 +423,9 @@ impl<'a> Cluster<'a> {
         let silent = self.nodes.iter().filter(|(n, node)| !writes(n, node));
         let silent: Vec<u32> = silent.map(|(number, _)| *number).collect();
         let limit = BOUND.as_secs();
-        let text = format!("nodes {silent:?} did not resume writing within {limit} s after the last fault");
+        let text = format!(
+            "nodes {silent:?} did not resume writing within {limit} s after the last fault"
+        );
         self.fail(text);
         Ok(false)
     }

@@ -171,9 +171,10 @@ impl Schedule {
             Self::Partition => cluster.connect(format!("partition {part:?}"), |from, to| {
                 part.contains(&from) == part.contains(&to)
             })?,
-            Self::OneWay => cluster.connect(format!("block outgoing packets of {part:?}"), |from, to| {
-                !part.contains(&from) || part.contains(&to)
-            })?,
+            Self::OneWay => cluster
+                .connect(format!("block outgoing packets of {part:?}"), |from, to| {
+                    !part.contains(&from) || part.contains(&to)
+                })?,
             Self::Bridge => {
                 let bridge = middle[0];
                 let what = format!("partition {half:?}, except through node {bridge}");

@@ -74,7 +74,8 @@ const fn millis(millis: u64) -> Duration {
 }
 
 fn backoff(first: u64, longest: u64) -> Backoff {
-    Backoff::new(millis(first), millis(longest), 0.3).expect("the initial delay does not exceed the maximum")
+    Backoff::new(millis(first), millis(longest), 0.3)
+        .expect("the initial delay does not exceed the maximum")
 }
 
 /// Returns the number of settings.

@@ -228,10 +228,18 @@ impl Application {
     fn take(&self, local: PeerId, reading: &Reading, meta: &Meta) -> Result<(), String> {
         let Reading { number, .. } = *reading;
         if number != meta.sequence {
-            return Err(format!("number {number} arrived with sequence number {}", meta.sequence));
+            return Err(format!(
+                "number {number} arrived with sequence number {}",
+                meta.sequence
+            ));
         }
         let taken = self.board.take(local, meta.producer, reading);
-        taken.map_err(|cause| format!("{local} received number {number} from {}: {cause}", meta.producer))
+        taken.map_err(|cause| {
+            format!(
+                "{local} received number {number} from {}: {cause}",
+                meta.producer
+            )
+        })
     }
 
     fn hear(&self, local: &PeerId, event: &ConsumerEvent, waited: &mut bool) {

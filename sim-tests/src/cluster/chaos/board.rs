@@ -324,7 +324,9 @@ impl Board {
         }
         let (producing, consuming) = (state.sent.len(), state.received.len());
         if producing < producers || consuming < consumers {
-            return Err(format!("only {producing} producers and {consuming} consumers have started"));
+            return Err(format!(
+                "only {producing} producers and {consuming} consumers have started"
+            ));
         }
         let mut by_cost: Vec<PeerId> = state.sent.keys().copied().collect();
         by_cost.sort_by_key(cost);

@@ -40,7 +40,9 @@ impl Edges {
         ];
         let now = match completed {
             [false, false] => return self.agree(),
-            [true, true] => return Poll::Ready("a condition and its negation both completed".into()),
+            [true, true] => {
+                return Poll::Ready("a condition and its negation both completed".into());
+            }
             [true, false] => true,
             [false, true] => false,
         };
@@ -60,7 +62,9 @@ impl Edges {
         );
         if is == is_not || self.last != Some(is) {
             let last = self.last;
-            return Poll::Ready(format!("the last completed condition is {last:?}, but the current state is {is}"));
+            return Poll::Ready(format!(
+                "the last completed condition is {last:?}, but the current state is {is}"
+            ));
         }
         Poll::Pending
     }

@@ -200,7 +200,9 @@ async fn script(
     let finished = control.elapsed();
     while let Err(cause) = board.all_received() {
         if control.elapsed() > finished + ARRIVES_WITHIN {
-            return Err(format!("{ARRIVES_WITHIN:?} after the subscriptions settled: {cause}"));
+            return Err(format!(
+                "{ARRIVES_WITHIN:?} after the subscriptions settled: {cause}"
+            ));
         }
         control.sleep(LOOK_EVERY).await;
     }

@@ -219,7 +219,10 @@ fn restarted_peer_is_bonded_again_immediately() {
 fn leaving_a_group_ends_only_its_bonds() {
     let mut world = World::with_groups(1, 3, &[1, 2]);
     world.run(SECOND);
-    assert!(world.send(2, 1, 0, true), "the last message is queued before leaving");
+    assert!(
+        world.send(2, 1, 0, true),
+        "the last message is queued before leaving"
+    );
     world.leave(2, 1);
     world.run(SECOND);
     assert!(!world.is_bonded(0, 1, 2) && !world.is_bonded(2, 1, 0));

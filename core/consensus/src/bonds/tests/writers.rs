@@ -210,7 +210,11 @@ fn write_access_of_a_bond_cannot_change() {
     for (first, second) in [(None, good()), (good(), None), (good(), wrong())] {
         let mut case = Case::new(reader());
         case.say(&[offer(first)]);
-        assert_eq!(case.say(&[offer(first)]).closed, None, "a repeated offer is accepted");
+        assert_eq!(
+            case.say(&[offer(first)]).closed,
+            None,
+            "a repeated offer is accepted"
+        );
         assert_eq!(case.say(&[offer(second)]).closed, Some(NOT_PROVED));
     }
     // A peer that departs may return with another write access.

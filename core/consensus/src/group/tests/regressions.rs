@@ -81,7 +81,11 @@ fn follower_that_conflicts_at_the_leaders_first_index_catches_up() {
         call += 1;
         cluster.run(Duration::from_millis(1));
     }
-    assert!(kept(&cluster) <= last, "the first retained index {} exceeds {last}", kept(&cluster));
+    assert!(
+        kept(&cluster) <= last,
+        "the first retained index {} exceeds {last}",
+        kept(&cluster)
+    );
     cluster.cut.clear();
     cluster.run(Duration::from_secs(5));
     assert_eq!(cluster.list(leader), cluster.list(next));

@@ -58,7 +58,11 @@ fn all_go_on(name: &str, count: usize, cuts: Cuts, turn: usize) {
         "{name}"
     );
     for n in 0..count {
-        assert_eq!(cluster.list(n).len(), count, "{name} rotated by {turn}: {n}");
+        assert_eq!(
+            cluster.list(n).len(),
+            count,
+            "{name} rotated by {turn}: {n}"
+        );
     }
 }
 

@@ -140,7 +140,10 @@ impl fmt::Debug for Action {
             }
             Self::Die(id) => write!(f, "a member of {id} fails"),
             Self::Recover(id) => {
-                write!(f, "an operator recovers a new generation from a member of {id}")
+                write!(
+                    f,
+                    "an operator recovers a new generation from a member of {id}"
+                )
             }
             Self::Follow { generation, into } => {
                 write!(f, "a member of {generation} follows the recovery to {into}")

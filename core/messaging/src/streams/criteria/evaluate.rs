@@ -8,7 +8,7 @@ use std::fmt;
 
 use serde::ser::{self, Serialize};
 
-use super::{Comparison, ValueKind, STEPS_MAX, Step, Value};
+use super::{Comparison, STEPS_MAX, Step, Value, ValueKind};
 
 /// Returns a bit mask of the comparisons in `steps` that hold for the value which `visit` passes to
 /// the probe.
@@ -132,7 +132,9 @@ fn holds(comparison: &Comparison, actual: FieldValue<'_>) -> bool {
         Comparison::StartsWith(Value(prefix)) => match (actual, prefix) {
             (FieldValue::Text(text), ValueKind::Text(prefix)) => text.starts_with(&**prefix),
             (FieldValue::Bytes(bytes), ValueKind::Bytes(prefix)) => bytes.starts_with(prefix),
-            (FieldValue::Bytes(bytes), ValueKind::Text(prefix)) => bytes.starts_with(prefix.as_bytes()),
+            (FieldValue::Bytes(bytes), ValueKind::Text(prefix)) => {
+                bytes.starts_with(prefix.as_bytes())
+            }
             _ => false,
         },
         Comparison::IsThere => true,
@@ -147,8 +149,12 @@ fn compare(actual: FieldValue<'_>, Value(value): &Value) -> Option<Ordering> {
         (FieldValue::Integer(actual), ValueKind::Float(value)) => {
             (actual as f64).partial_cmp(&f64::from_bits(*value))
         }
-        (FieldValue::Float(actual), ValueKind::Integer(value)) => actual.partial_cmp(&(*value as f64)),
-        (FieldValue::Float(actual), ValueKind::Float(value)) => actual.partial_cmp(&f64::from_bits(*value)),
+        (FieldValue::Float(actual), ValueKind::Integer(value)) => {
+            actual.partial_cmp(&(*value as f64))
+        }
+        (FieldValue::Float(actual), ValueKind::Float(value)) => {
+            actual.partial_cmp(&f64::from_bits(*value))
+        }
         (FieldValue::Text(actual), ValueKind::Text(value)) => Some(actual.cmp(value)),
         (FieldValue::Bytes(actual), ValueKind::Bytes(value)) => Some(actual.cmp(value)),
         (FieldValue::Bytes(actual), ValueKind::Text(value)) => Some(actual.cmp(value.as_bytes())),
@@ -257,7 +263,11 @@ impl<'p, 'a> ser::Serializer for &'p mut Probe<'a> {
         Ok(())
     }
 
-    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &'static str, value: &T) -> ProbeResult {
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(
+        self,
+        _: &'static str,
+        value: &T,
+    ) -> ProbeResult {
         value.serialize(self)
     }
 
@@ -314,7 +324,11 @@ impl<'p, 'a> ser::Serializer for &'p mut Probe<'a> {
         })
     }
 
-    fn serialize_struct(self, _: &'static str, _: usize) -> Result<FieldSerializer<'p>, Unserializable> {
+    fn serialize_struct(
+        self,
+        _: &'static str,
+        _: usize,
+    ) -> Result<FieldSerializer<'p>, Unserializable> {
         self.see(FieldValue::Compound);
         Ok(FieldSerializer::of(self))
     }
@@ -440,7 +454,10 @@ impl ser::SerializeMap for MapSerializer<'_> {
         let depth = self.parent.depth;
         let named = |part: &str| {
             let number = part.parse::<i128>().ok();
-            let values = [Some(ValueKind::Text(part.into())), number.map(ValueKind::Integer)];
+            let values = [
+                Some(ValueKind::Text(part.into())),
+                number.map(ValueKind::Integer),
+            ];
             values.into_iter().flatten().any(|kind| {
                 let steps = [Step::Compare {
                     path: Vec::new(),

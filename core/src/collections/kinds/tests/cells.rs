@@ -44,7 +44,11 @@ impl Model for OnceModel {
     }
 
     fn follow(&mut self, change: u16) {
-        assert_eq!(self.0.replace(change), None, "a `Once` should change only once");
+        assert_eq!(
+            self.0.replace(change),
+            None,
+            "a `Once` should change only once"
+        );
     }
 
     fn expected(&self) -> Once<u16> {

@@ -278,7 +278,10 @@ fn history_accounts_for_the_size_of_changes() {
     let update = (1..100).map(|priority| QueueOperation::UpdatePriority(1_u8, priority));
     let machine = all::<u8, String>([insert].into_iter().chain(update));
     let kept = |since| machine.history().above(Index(since)).is_some();
-    assert!(kept(90) && !kept(50), "each change should count the size of the large value");
+    assert!(
+        kept(90) && !kept(50),
+        "each change should count the size of the large value"
+    );
 
     // The number of clones during a batch is also bounded.
     let long = |times: usize| {
@@ -296,7 +299,10 @@ fn history_accounts_for_the_size_of_changes() {
     let pop = (0..30).map(|_| QueueOperation::PopMin);
     let machine = all::<String, ()>(insert.chain(pop));
     let kept = |since| machine.history().above(Index(since)).is_some();
-    assert!(kept(50) && !kept(30), "each change should count the size of the large key");
+    assert!(
+        kept(50) && !kept(30),
+        "each change should count the size of the large key"
+    );
 }
 
 proptest! {

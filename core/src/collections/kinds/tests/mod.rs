@@ -158,7 +158,10 @@ fn digest<C: Collection>(frozen: &Frozen<C>, len: usize) -> Digest {
 fn command<C: Written>(operations: &[C::Operation]) -> Command {
     let encoded = operations.iter().map(|it| {
         let encoded = wire::encode(it).unwrap();
-        assert!(C::again(&encoded) == encoded, "the type-erased encoding differs from the derived encoding");
+        assert!(
+            C::again(&encoded) == encoded,
+            "the type-erased encoding differs from the derived encoding"
+        );
         encoded
     });
     let encoded: Vec<u8> = encoded.flatten().collect();
@@ -228,7 +231,10 @@ fn check<M: Model>(steps: Vec<Step<M>>) -> Result<(), TestCaseError> {
     let history = machines[0].history();
     let mut followed = M::default();
     for number in 0..history.end() {
-        let entry = history.get(number).flatten().expect("no history entry should have been evicted");
+        let entry = history
+            .get(number)
+            .flatten()
+            .expect("no history entry should have been evicted");
         entry
             .changes
             .iter()

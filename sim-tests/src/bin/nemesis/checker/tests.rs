@@ -62,9 +62,12 @@ fn valid_history_passes_and_is_counted() {
 
 #[test]
 fn acknowledged_value_missing_from_a_final_read_is_lost() {
-    let findings = finds("client 2 is missing acknowledged writes: 1 values (11)", |events| {
-        events[15].1 = Event::Read(3, vec![(10, 10), (20, 21)]);
-    });
+    let findings = finds(
+        "client 2 is missing acknowledged writes: 1 values (11)",
+        |events| {
+            events[15].1 = Event::Read(3, vec![(10, 10), (20, 21)]);
+        },
+    );
     assert_eq!(findings.lost, BTreeSet::from([11]));
 }
 
@@ -80,9 +83,12 @@ fn unwritten_value_is_detected() {
 
 #[test]
 fn strong_read_that_misses_an_acknowledged_write_is_stale() {
-    let findings = finds("missed by a strong read although previously visible: 1", |it| {
-        it[4].1 = Event::Read(1, vec![(20, 20)]);
-    });
+    let findings = finds(
+        "missed by a strong read although previously visible: 1",
+        |it| {
+            it[4].1 = Event::Read(1, vec![(20, 20)]);
+        },
+    );
     assert_eq!(findings.lost, BTreeSet::new());
 }
 
@@ -125,9 +131,12 @@ fn stuck_client_is_detected() {
     finds("client 2 never resumed writing", |events| {
         events[10].1 = Event::Unknown(21, "timed out".to_owned());
     });
-    finds("client 1 has writes without an outcome: 1 values (12)", |it| {
-        it.insert(11, (1, Event::Write(12)));
-    });
+    finds(
+        "client 1 has writes without an outcome: 1 values (12)",
+        |it| {
+            it.insert(11, (1, Event::Write(12)));
+        },
+    );
     finds("client 1 cannot read after all writes", |events| {
         events[14].1 = Event::Unread(2, "timed out".to_owned());
     });

@@ -41,7 +41,10 @@ fn followers_serve_the_gap_instead_of_the_leader() {
     let mut world = World::new(1, &truth, 10, true, 1, sources.collect());
     assert!(world.run(LIMIT));
     assert_eq!(world.have, 20_000);
-    assert!(world.source(1).asked.is_empty(), "the leader received a request");
+    assert!(
+        world.source(1).asked.is_empty(),
+        "the leader received a request"
+    );
     for number in 2..=4 {
         let pieces = world.source(number).firsts().len();
         assert!(pieces >= 8, "{number} served {pieces} of 40 ranges");
@@ -87,7 +90,10 @@ fn leader_serves_only_entries_that_no_follower_has() {
     let by_leader = world.source(1).firsts();
     assert!(!by_leader.is_empty());
     for first in by_leader {
-        assert!(!(2_000..=7_000).contains(&first), "a follower has entry {first}");
+        assert!(
+            !(2_000..=7_000).contains(&first),
+            "a follower has entry {first}"
+        );
     }
 }
 
@@ -104,7 +110,10 @@ fn lagging_source_is_retried_after_it_advances() {
     ];
     let mut world = World::new(1, &truth, 0, true, 1, sources);
     world.run(millis(900));
-    assert!(world.source(2).asked.len() <= 6, "requests to a lagging source are throttled");
+    assert!(
+        world.source(2).asked.len() <= 6,
+        "requests to a lagging source are throttled"
+    );
     if let Some(source) = world.sources.get_mut(&peer(2)) {
         source.commit = Index(10_000);
     }

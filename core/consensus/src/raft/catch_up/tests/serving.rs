@@ -142,7 +142,10 @@ fn a_snapshot_stays_while_it_is_fetched() {
     shelf.put(at(1), Arc::new(snapshot(200, 2, None)));
     shelf.put(at(2), Arc::new(snapshot(300, 2, None)));
     assert!(has_chunk(&mut shelf, at(19_000), 1, 100));
-    assert!(!has_chunk(&mut shelf, at(3), 2, 200), "no peer was fetching it");
+    assert!(
+        !has_chunk(&mut shelf, at(3), 2, 200),
+        "no peer was fetching it"
+    );
     assert!(has_chunk(&mut shelf, at(3), 2, 300));
     assert_eq!(pinned_from(&shelf, at(3)), Some(Index(101)));
     // The TTL is measured from the last request.

@@ -36,7 +36,10 @@ fn snapshot_is_fetched_if_entries_are_compacted() {
     assert!(world.run(LIMIT));
     assert_eq!(world.have, 8_000);
     assert_eq!(world.restored, [snapshot(5_000, CHUNKS, None)]);
-    assert!(world.source(1).asked.is_empty(), "the leader received a request");
+    assert!(
+        world.source(1).asked.is_empty(),
+        "the leader received a request"
+    );
     let mut all = Vec::new();
     for number in 2..=4 {
         let chunks = world.source(number).chunks();
@@ -358,8 +361,5 @@ fn member_slower_than_compaction_catches_up() {
     assert_eq!(world.restored.len(), 1);
     // Without the pin, the catch-up never completes.
     let (is_through, _) = gets_through(false);
-    assert!(
-        !is_through,
-        "the schedule does not require the pin"
-    );
+    assert!(!is_through, "the schedule does not require the pin");
 }

@@ -459,7 +459,10 @@ impl World {
         } else {
             self.catch_up.handle_timeout(self.now);
             let again = self.catch_up.poll_timeout();
-            assert!(again.is_none_or(|again| again > self.now), "the expired deadline is still pending");
+            assert!(
+                again.is_none_or(|again| again > self.now),
+                "the expired deadline is still pending"
+            );
         }
         self.drain();
         true

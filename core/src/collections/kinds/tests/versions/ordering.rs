@@ -126,7 +126,11 @@ fn incomparable_keys_are_rejected_by_all_members() {
         let some = [Fruit::Apple(220), pear];
         assert_eq!(commit(&mut members, &some), Some(Outcome::Unordered));
         assert_eq!(commit(&mut members, &[pear]), Some(Outcome::Unordered));
-        assert_eq!(len(members.seen(1)), 200, "no part of the rejected batches should be applied");
+        assert_eq!(
+            len(members.seen(1)),
+            200,
+            "no part of the rejected batches should be applied"
+        );
         assert_eq!(commit(&mut members, &[Fruit::Apple(221)]), None);
         members.are_level();
     }
